@@ -11,6 +11,7 @@ from ._log_view import Certainty, LogView, format_time_span
 from ._losses import list_losses
 from ._platform import find_host_bridge, read_host_bridges
 from ._probes import FailedProbe
+from ._relevance import list_pci_drivers, may_change_diagnosis, select_relevant_events
 from ._report import (
     Diagnosis,
     FunctionStatus,

@@ -81,6 +81,14 @@ def find_unstable_cards(
     return tuple(card.to_finding() for card in (*cards, *unplaced))
 
 
+def has_recent_errors(observation: HostObservation, log: KernelLog, host_tree: Path | None) -> bool:
+    """Return whether a log has errors that count. If not, it never will again without a new line."""
+    try:
+        return any(_count_in_log(observation, log, host_tree, _read_limits().period_s).values())
+    except ValueError:
+        return True
+
+
 def _count_in_log(
     observation: HostObservation, log: KernelLog, host_tree: Path | None, period_s: float
 ) -> dict[Address | str, Counter[ErrorKind]]:
@@ -112,9 +120,15 @@ def _read_link_rate(observation: HostObservation, port: Address) -> LinkRate:
     return select_link_rate(view.function, status, capabilities, observation.functions.values())
 
 
-def _read_limits() -> ErrorLimits:
-    """Return the limits from the environment or the package's settings. Raises ValueError."""
+def read_limit_settings() -> dict[str, str]:
+    """Return the settings of the limits, from the environment or the package's settings."""
     settings = read_settings(SETTINGS_FILE) | os.environ  # systemd gives the file to the services, but not to a shell
+    return {name: settings[name] for name in _FIELD_BY_SETTING if name in settings}
+
+
+def _read_limits() -> ErrorLimits:
+    """Return the limits. Raises ValueError."""
+    settings = read_limit_settings()
     values = {"correctable_per_minute": 0}
     for name, field in _FIELD_BY_SETTING.items():
         if name in settings and (allowed := find_range(name)):

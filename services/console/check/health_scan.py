@@ -32,7 +32,7 @@ from holdfast.shared.settings.target import HOST_LEDGER_PATH, BusTarget
 
 from .acknowledgements import Occurrence, demote, select_acknowledged
 from .card_scan import CardScan, read_cards, remember_cards
-from .error_scan import find_unstable_cards
+from .error_scan import find_unstable_cards, has_recent_errors
 from .ledger_scan import FabricProcess, find_fabric_process, read_ledger
 from .lost_devices import find_lost_devices
 from .service_scan import ServiceScan, read_services
@@ -129,7 +129,7 @@ def _scan_dump(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
 
 
 def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
-    leases, ledger_findings = read_ledger(sources.ledger)
+    leases, ledger_findings = read_ledger(sources.ledger, may_cache=sources.has_acknowledgements)
     source, dump, observation = _observe_registers(sources, leases)
     services = read_services(
         sources.target, sources.ledger, names_nats=sources.names_nats, is_local_host=sources.is_local_host
@@ -149,7 +149,7 @@ def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     has_failure = assess_findings(first.findings) is Health.FAILED
     has_leases = leases is not None and bool(leases.leases)
     if (fabric.is_running and has_failure) or (has_leases and fabric is FabricProcess.NONE):
-        leases, ledger_findings = read_ledger(sources.ledger)
+        leases, ledger_findings = read_ledger(sources.ledger, may_cache=sources.has_acknowledgements)
     is_alive = fabric.is_running and not services.is_fabric_down
     are_leases_unknown = leases is None and is_alive
     leases = before if are_leases_unknown else leases  # a read that times out has not ended the known leases
@@ -242,8 +242,13 @@ def _scan_log(
     if sources.log is None and not sources.is_local_host:
         return (), ()
     logs: deque[KernelLog] = deque(maxlen=1)
-    lost, unread = find_lost_devices(sources.log, dump, observation.views, sources.sysfs_tree, logs.append)
+    host_tree = sources.sysfs_tree if sources.log is None else None
+
+    def keep_log(log: KernelLog) -> bool:
+        logs.append(log)
+        return host_tree is not None and has_recent_errors(observation, log, host_tree)
+
+    lost, unread = find_lost_devices(sources.log, dump, observation.views, sources.sysfs_tree, keep_log)
     if services.has_read_devices:
         return lost, unread
-    host_tree = sources.sysfs_tree if sources.log is None else None
     return lost, (*unread, *find_unstable_cards(observation, next(iter(logs), None), host_tree))

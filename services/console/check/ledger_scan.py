@@ -15,6 +15,8 @@ import msgspec
 from holdfast.shared.health_rules.findings import AuditFinding, FindingSeverity, make_unknown
 from holdfast.shared.procfs.proc_stat import parse_proc_stat
 
+from .state_files import load_cached, save_cached
+
 if TYPE_CHECKING:
     from holdfast.shared.protocol.fabric import LeaseList
 
@@ -73,24 +75,49 @@ def _identify_lock_holder(lock: os.stat_result) -> FabricProcess:
     return FabricProcess.STOPPED_LOCAL_COMMAND if is_stopped else FabricProcess.LOCAL_COMMAND
 
 
-def read_ledger(ledger: Path) -> tuple[LeaseList | None, tuple[AuditFinding, ...]]:
+class _Replay(msgspec.Struct, frozen=True):
+    """The result of the ledger tool, and the state of the file that it has read."""
+
+    file_state: tuple[int, ...]
+    returncode: int
+    stdout: bytes
+    stderr: bytes
+
+
+def _read_file_state(ledger: Path) -> tuple[int, ...]:
+    """Return numbers that change with each write and each compaction. Raises OSError if the file cannot be read."""
+    descriptor = os.open(ledger, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        status = os.fstat(descriptor)
+    finally:
+        os.close(descriptor)
+    return status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns
+
+
+def _replay_ledger(ledger: Path, *, may_cache: bool) -> _Replay:
+    """Run the fabric's ledger tool, which takes no lock. Raises OSError or TimeoutExpired.
+
+    Replaying a ledger needs the fabric's whole state model, which no other service imports, and a child process can be
+    killed if the replay takes too long.
+    """
+    file_state = _read_file_state(ledger)
+    if may_cache and (cached := load_cached(_LEDGER_CHECK, _Replay)) is not None and cached.file_state == file_state:
+        return cached
+    program = (sys.executable, "-P", "-m", "holdfast.services.fabric.ledger", "show", str(ledger.absolute()), "--json")
+    process = subprocess.run(program, capture_output=True, check=False, timeout=_LEDGER_TIMEOUT_S)  # noqa: S603 - fixed program
+    replay = _Replay(file_state, process.returncode, process.stdout, process.stderr)
+    if may_cache and process.returncode == 0:
+        save_cached(_LEDGER_CHECK, replay)
+    return replay
+
+
+def read_ledger(ledger: Path, *, may_cache: bool = False) -> tuple[LeaseList | None, tuple[AuditFinding, ...]]:
     """Return the leases in the ledger, and a finding if it is damaged or unreadable.
 
-    This runs the fabric's ledger tool, which takes no lock. Replaying a ledger needs the fabric's whole state model,
-    which no other service imports, and a child process can be killed if the replay takes too long.
+    `may_cache`: it is this host's ledger, which does not change while the host is idle.
     """
     try:
-        os.close(os.open(ledger, os.O_RDONLY | os.O_NONBLOCK))
-        program = (
-            sys.executable,
-            "-P",
-            "-m",
-            "holdfast.services.fabric.ledger",
-            "show",
-            str(ledger.absolute()),
-            "--json",
-        )
-        process = subprocess.run(program, capture_output=True, check=False, timeout=_LEDGER_TIMEOUT_S)  # noqa: S603 - fixed program
+        process = _replay_ledger(ledger, may_cache=may_cache)
     except FileNotFoundError:
         return None, ()
     except OSError as error:

@@ -7,17 +7,15 @@ left the ring buffer before any check saw it. The log does not show every end of
 from __future__ import annotations
 
 import contextlib
-import io
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from shlex import quote
-from typing import IO, TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from holdfast.services.console.offline.source import FIRST_KERNEL_MESSAGE, read_boot_log
 from holdfast.services.console.offline.sysfs import read_function
-from holdfast.shared.base.errors import Failure, UsageError
+from holdfast.shared.base.errors import Failure
 from holdfast.shared.health_rules.failures import Sign
 from holdfast.shared.health_rules.findings import AuditFinding, FindingSeverity, make_unknown
 from holdfast.shared.health_rules.image import DumpError, HostDump
@@ -38,10 +36,8 @@ from holdfast.shared.terminal.output import open_input_file
 
 from .acknowledgements import Occurrence
 from .bindings import BindingSource
+from .host_log import BindingReader, LogHandler, read_host_losses, read_losses
 from .state_files import load_list, save_list
-
-if TYPE_CHECKING:
-    from holdfast.shared.kernel_log import KernelLog
 
 _LOSSES_FILE: Final = ("lost.json", "losses")
 _ENDS_FILE: Final = ("ended.json", "ends")
@@ -49,9 +45,6 @@ _WHOLE_LOG_ADVICE: Final = (
     f"see `holdfast explain`; if all devices work: holdfast check --acknowledge {quote(WHOLE_LOG)}"
 )
 UPTIME_FILE: Final = Path("/proc/uptime")
-
-LogHandler = Callable[["KernelLog"], object]
-BindingReader = Callable[[str], Binding]
 
 
 class _End(msgspec.Struct, frozen=True):
@@ -72,7 +65,7 @@ def find_lost_devices(
     binding_of = BindingSource(dump, views, tree, is_this_boot=log is None).read
     if log is not None:
         with open_input_file(log) as (name, stream):
-            logged = tuple(filter(None, _read_losses(stream, name, on_log, binding_of).values()))
+            logged = tuple(filter(None, read_losses(stream, name, on_log, binding_of).values()))
         return tuple(map(_make_occurrence, _split_losses(logged, dump, views, tree, binding_of)[0])), ()
     unread: tuple[AuditFinding, ...] = ()
     candidates = saved = load_list(*_LOSSES_FILE, LostFunction)
@@ -147,24 +140,19 @@ def _update_from_log(
     saved: Iterable[LostFunction], ends: dict[str, float], on_log: LogHandler, binding_of: BindingReader
 ) -> tuple[LostFunction, ...]:
     """Return the saved losses, updated from this host's log, and advance its position in `ends`. Raises Failure."""
-    content = read_boot_log()
-    logs = list["KernelLog"]()
-    stream = io.BytesIO(content)
-    is_whole = FIRST_KERNEL_MESSAGE in content
-    latest = _read_losses(stream, "this boot", logs.append, binding_of, ends) if content.strip() else {}
+    result = read_host_losses(ends, on_log, binding_of)
+    is_whole = result.is_whole
     # This host has survived what the log attributes to no device, and only a reboot could clear that.
-    latest.pop(WHOLE_LOG, None)
+    latest = {function: loss for function, loss in result.by_function.items() if function != WHOLE_LOG}
     losses: dict[str, LostFunction | None] = {loss.function: loss for loss in saved}
     for function, logged in latest.items():
         # The rest of an incident whose beginning the ring buffer has lost reads like another incident.
         judged_until = max(ends.get(function, -1.0), -1.0 if is_whole else ends.get(WHOLE_LOG, -1.0))
         if logged is None or logged.logged_at is None or logged.logged_at > judged_until:
             losses[function] = _merge(losses.get(function), logged, binding_of(function), is_whole=is_whole)
-    for log in logs:
-        on_log(log)
-        # The beginning of a whole log may refute a later line, as the command line does.
-        if (latest or is_whole) and (position := log.boots[-1].last_timestamp) is not None:
-            ends[WHOLE_LOG] = position
+    # The beginning of a whole log may refute a later line, as the command line does.
+    if (latest or is_whole) and result.last_timestamp is not None:
+        ends[WHOLE_LOG] = result.last_timestamp
     return tuple(filter(None, losses.values()))
 
 
@@ -193,20 +181,3 @@ def _merge(
         return saved
     has_ended = is_loss_over(saved, now, is_listed=now.inode is not None)
     return logged if has_ended else msgspec.structs.replace(saved, logged_at=logged.logged_at)
-
-
-def _read_losses(
-    stream: IO[bytes], name: str, on_log: LogHandler, binding_of: BindingReader, ends: Mapping[str, float] | None = None
-) -> dict[str, LostFunction | None]:
-    """Return the result of `list_losses` for all logs in a file. Only this host's log has `ends`. Raises Failure."""
-    from holdfast.shared.diagnosis import classify_line, list_losses  # noqa: PLC0415 - slow to load
-    from holdfast.shared.kernel_log import LogError, read_logs  # noqa: PLC0415
-
-    losses: dict[str, LostFunction | None] = {}
-    try:
-        for log in read_logs(stream, name, classify_line):
-            on_log(log)
-            losses |= list_losses(log, binding_of, ends or {}, is_one_boot=ends is not None)
-    except LogError as error:
-        raise UsageError(str(error)) from error
-    return losses

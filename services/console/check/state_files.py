@@ -1,5 +1,6 @@
 """The files in which `check` remembers this boot. Each has the boot id and one list."""
 
+import contextlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -7,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from holdfast.shared.base.version import __version__
 from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.files.file_format import FILE_FORMAT, NewerFormatError, read_stored
 from holdfast.shared.terminal.output import print_error
@@ -44,8 +46,20 @@ def load_list(file_name: str, key: str, kind: type[T]) -> tuple[T, ...]:
         return ()
 
 
-def save_list(file_name: str, key: str, items: Iterable[object]) -> None:
+def save_list(file_name: str, key: str, items: Iterable[object], *, mode: int | None = None) -> None:
     """Replace the file atomically. Raises OSError."""
     file = make_state_directory() / file_name
     content = msgspec.json.encode({"format": FILE_FORMAT, "boot_id": read_boot_id(), key: tuple(items)})
-    replace_file(file, content, draft=file.with_suffix(f".{os.getpid()}"))  # several checks may run at once
+    draft = file.with_suffix(f".{os.getpid()}")  # several checks may run at once
+    replace_file(file, content, mode=mode, draft=draft)
+
+
+def load_cached(name: str, kind: type[T]) -> T | None:
+    """Return what this release has cached in this boot, or None."""
+    return next(iter(load_list(f"cached-{name}.json", __version__, kind)), None)
+
+
+def save_cached(name: str, value: object) -> None:
+    """Cache a result for the next check, if that is possible. Like its source, it is not for other users."""
+    with contextlib.suppress(OSError):
+        save_list(f"cached-{name}.json", __version__, (value,), mode=0o600)

@@ -68,17 +68,22 @@ FIRST_KERNEL_MESSAGE: Final = b"Linux version "
 _LOG_TIMEOUT_S: Final = 3.0
 
 
-def read_boot_log() -> bytes:
-    """Return the ring buffer, or this boot's journal if the ring buffer has lost its beginning. Raises Failure."""
-    ring_buffer = _run_log_command(_DMESG)
-    if FIRST_KERNEL_MESSAGE not in ring_buffer:
-        with contextlib.suppress(UsageError):
-            journal = _run_log_command(_BOOT_JOURNAL)
-            # journald may have stopped, or may not store kernel messages.
-            newest = ring_buffer.rstrip().rpartition(b"\n")[2].partition(b"] ")[2]
-            if journal.strip() and newest in journal:
-                return journal
-    return ring_buffer
+def read_ring_buffer() -> bytes:
+    """Return the kernel's ring buffer. Raises Failure."""
+    return _run_log_command(_DMESG)
+
+
+def read_boot_log(ring_buffer: bytes) -> bytes | None:
+    """Return the ring buffer, or this boot's journal if that has lost its beginning. None: neither has it."""
+    if FIRST_KERNEL_MESSAGE in ring_buffer:
+        return ring_buffer
+    with contextlib.suppress(UsageError):
+        journal = _run_log_command(_BOOT_JOURNAL)
+        # journald may have stopped, or may not store kernel messages.
+        newest = ring_buffer.rstrip().rpartition(b"\n")[2].partition(b"] ")[2]
+        if journal.strip() and newest in journal:
+            return journal
+    return None
 
 
 def _run_log_command(command: tuple[str, ...]) -> bytes:

@@ -19,7 +19,12 @@ def test_a_terminal_shows_the_progress_and_ctrl_c_stops_it():
     environment = os.environ | {"TERM": "xterm"}
     enable_sigint = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # the test runner may ignore it
     with subprocess.Popen(
-        EXPLAIN, stdin=subprocess.PIPE, stdout=terminal, stderr=terminal, env=environment, preexec_fn=enable_sigint
+        EXPLAIN,
+        stdin=subprocess.PIPE,
+        stdout=terminal,
+        stderr=terminal,
+        env=environment,
+        preexec_fn=enable_sigint,  # noqa: PLW1509
     ) as process:
         os.close(terminal)
         process.stdin.write(NOISE)  # the pipe stays open, so the command cannot finish

@@ -5,7 +5,7 @@ import io
 import msgspec
 import pytest
 
-from holdfast.services.console.check.lost_devices import _read_losses
+from holdfast.services.console.check.host_log import read_losses
 from holdfast.shared.health_rules.findings import FindingSeverity
 from holdfast.shared.health_rules.losses import Binding
 from tests.unit.diagnosis.log_lines import (
@@ -66,7 +66,7 @@ def test_failure_long_after_a_reset_began_is_its_result():
 
 @pytest.mark.parametrize("name", STATE_BY_ENDING)
 def test_health_check_keeps_a_listed_device_lost_until_a_line_shows_that_it_works(name):
-    loss = _read_losses(
+    loss = read_losses(
         io.BytesIO("\n".join(STATE_BY_ENDING[name][0]).encode()), "some.log", lambda _log: None, lambda _name: Binding()
     )[CARD]
     assert (loss.severity, loss.is_back_if_listed) == (FindingSeverity.ERROR, False)

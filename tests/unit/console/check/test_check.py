@@ -246,7 +246,7 @@ def test_lease_still_counts_if_the_second_read_of_the_ledger_times_out(tree, tmp
         (tmp_path / "fabric.ledger").write_bytes(state.extractfile("fabric.ledger").read())
     root = tree(msgspec.structs.replace(port(), address=LEASED_PORT), DEAD)
 
-    def read_once(ledger):
+    def read_once(ledger, **_):
         result = ledger_scan.read_ledger(ledger)
         monkeypatch.setattr(ledger_scan, "_LEDGER_TIMEOUT_S", 0)
         return result

@@ -1,5 +1,9 @@
 """Entry point of the AER service: `python -m holdfast.services.aer`."""
 
+import holdfast.shared.base.lean_structlog  # noqa: F401
+
+# isort: split
+
 from collections.abc import Iterable
 from functools import partial
 

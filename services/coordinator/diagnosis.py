@@ -1,5 +1,7 @@
 """Diagnose the kernel log for the kernel service, which runs as root and therefore does not load the diagnosis."""
 
+from functools import cached_property
+
 import msgspec
 
 from holdfast.shared.diagnosis.live import MAX_CPU_SHARE, LiveDiagnosis
@@ -14,7 +16,11 @@ class DiagnosisActor(Actor[Request]):
 
     def __init__(self, host: str) -> None:
         super().__init__(f"diagnosis of {host}")
-        self._diagnosis = LiveDiagnosis(kernel_drives_ports=True)
+
+    @cached_property
+    def _diagnosis(self) -> LiveDiagnosis:
+        """Created on demand, because its compiled patterns take megabytes."""
+        return LiveDiagnosis(kernel_drives_ports=True)
 
     async def on_start(self) -> None:
         """Do nothing: each request contains all state."""

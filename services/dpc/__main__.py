@@ -1,5 +1,9 @@
 """Entry point of the DPC service: `python -m holdfast.services.dpc`."""
 
+import holdfast.shared.base.lean_structlog  # noqa: F401
+
+# isort: split
+
 from collections.abc import Iterable
 
 from holdfast.services.dpc.actor import ContainmentActor

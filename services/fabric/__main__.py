@@ -9,6 +9,10 @@ of this host is running, 77 no permission to access config space. In each case n
 the remedy.
 """
 
+import holdfast.shared.base.lean_structlog  # noqa: F401
+
+# isort: split
+
 import asyncio
 import contextlib
 import os

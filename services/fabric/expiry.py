@@ -20,7 +20,7 @@ import structlog
 from holdfast.shared.protocol import Refused
 from holdfast.shared.protocol.fabric import Close, Lease, Open, Scope, TakeOver
 from holdfast.shared.protocol.procedures import RollForward, RollForwardResult
-from holdfast.shared.runtime import cancel_and_wait, report_crash
+from holdfast.shared.runtime import cancel_and_wait, report_crash, seconds_until_tick
 
 from .executor import EffectExecutor
 from .hold_clients import HoldClientTracker
@@ -66,8 +66,9 @@ class LeaseExpiry:
             while True:
                 await hardware_available.wait()
                 self.expire_overdue_leases()
-                wake_time = loop.time() + interval_s
-                await asyncio.sleep(interval_s)
+                delay_s = seconds_until_tick(interval_s)
+                wake_time = loop.time() + delay_s
+                await asyncio.sleep(delay_s)
                 self._activity.exclude_fabric_stall(max(loop.time() - wake_time, 0.0), loop.time())
                 await self._executor.release_spent_claims()
         finally:

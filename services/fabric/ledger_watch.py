@@ -6,7 +6,6 @@ a commit of the file system's journal. That probe is therefore rare, unless the 
 writes a separate file, because a failed write to the ledger is final.
 """
 
-import asyncio
 import errno
 import os
 import tempfile
@@ -17,6 +16,7 @@ from typing import Final
 from holdfast.shared.files.disk_space import DiskSpace, read_disk_space
 from holdfast.shared.health import LEDGER_COMPONENT, Assessment, Health
 from holdfast.shared.linux import BlockingCallRunner, CallTimeoutError
+from holdfast.shared.runtime import sleep_until_tick
 from holdfast.shared.runtime.service import ServiceContext
 
 from .ledger.ledger import Ledger
@@ -71,7 +71,7 @@ async def watch_ledger(context: ServiceContext, ledger: Ledger, file: LedgerFile
         if health is not context.ledger_health.health and health is not Health.HEALTHY:
             context.log.error("ledger is not healthy", health=health, why=reason)
         context.ledger_health = Assessment(LEDGER_COMPONENT, health, reason)
-        await asyncio.sleep(_CHECK_INTERVAL_S)
+        await sleep_until_tick(_CHECK_INTERVAL_S)
 
 
 def evaluate_ledger(

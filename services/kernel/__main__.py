@@ -1,5 +1,9 @@
 """Entry point of the kernel service: `python -m holdfast.services.kernel`."""
 
+import holdfast.shared.base.lean_structlog  # noqa: F401
+
+# isort: split
+
 import asyncio
 
 from holdfast.services.kernel.endpoints import SERVICE_NAME, KernelEndpoints

@@ -4,6 +4,10 @@ Like real hardware, the simulator does not depend on NATS: it serves its socket 
 is available. So it has its own main function instead of a runner for each host.
 """
 
+import holdfast.shared.base.lean_structlog  # noqa: F401
+
+# isort: split
+
 import contextlib
 from pathlib import Path
 

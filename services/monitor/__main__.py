@@ -3,6 +3,10 @@
 It is a NATS client like the web UI, and serves no subjects, so no other service depends on it.
 """
 
+import holdfast.shared.base.lean_structlog  # noqa: F401
+
+# isort: split
+
 import asyncio
 
 import structlog

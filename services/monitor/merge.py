@@ -32,7 +32,8 @@ _HOST_HEALTH_HELP: Final = (
     "1, with the current state of the whole host and, unless that is healthy, its worst component and the reason."
 )
 _MAX_REASON_CHARS: Final = 200
-_CACHED_LINES: Final = 4096  # most samples are the same in every scrape
+_CACHED_METRICS: Final = 512  # most are the same in every scrape
+_METRIC_START: Final = re.compile(r"\n(?=# HELP )")
 _OPTIONAL_SERVICE: Final = "page"
 _IDENTIFYING_METRIC: Final = "holdfast_bus_connected"  # every service of every release has it
 _LABEL: Final = re.compile(r'([a-zA-Z_]\w*)="((?:[^"\\]|\\[\\"n])*)"', re.ASCII)
@@ -86,8 +87,20 @@ def parse_metrics(text: str, service: str, endpoint: str, host: str) -> Families
     if f'\n{_IDENTIFYING_METRIC}{{service="{service}"}} ' not in text:
         raise ValueError(f"these are not the metrics of the service {service}")
     families: dict[str, Family] = {}
+    for block in _METRIC_START.split(text.removesuffix("\n")):
+        for name, part in _parse_block(block, service, endpoint, host).items():
+            family = families.setdefault(name, Family())
+            family.headers |= part.headers
+            family.samples += part.samples
+    return families
+
+
+@lru_cache(maxsize=_CACHED_METRICS)
+def _parse_block(block: str, service: str, endpoint: str, host: str) -> Families:
+    """Parse the lines from one HELP line to the next. The result is shared, and must not be changed."""
+    families: dict[str, Family] = {}
     name = None
-    for line in text.removesuffix("\n").split("\n"):
+    for line in block.split("\n"):
         if header := _HEADER.fullmatch(line):
             name = header[1] or header[2]
             families.setdefault(name, Family()).headers[line.split()[1]] = line
@@ -98,7 +111,6 @@ def parse_metrics(text: str, service: str, endpoint: str, host: str) -> Families
     return families
 
 
-@lru_cache(maxsize=_CACHED_LINES)
 def _relabel(line: str, service: str, endpoint: str, host: str) -> tuple[str, ...] | None:
     """Return a sample with its new labels; nothing if it is another host's, and None if it is malformed."""
     if (sample := _SAMPLE.fullmatch(line)) is None:
@@ -156,7 +168,7 @@ def merge_metrics(host: str, own: Families, by_source: Mapping[Source, Families 
     for families in (own, *by_source.values()):
         for name, family in (families or {}).items():
             merged.setdefault(name, Family(family.headers)).samples.extend(family.samples)
-    return "".join(f"{line}\n" for family in merged.values() for line in (*family.headers.values(), *family.samples))
+    return "".join("\n".join((*family.headers.values(), *family.samples, "")) for family in merged.values())
 
 
 def _make_gauge(name: str, description: str) -> Family:

@@ -4,6 +4,10 @@ It is a NATS client like the CLI, and serves no subjects. It listens for HTTP be
 browser can show what is missing.
 """
 
+import holdfast.shared.base.lean_structlog  # noqa: F401
+
+# isort: split
+
 import asyncio
 import ssl
 

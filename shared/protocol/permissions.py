@@ -148,7 +148,8 @@ def _kv_record_subjects(user: User, hosts: tuple[str, ...]) -> Iterator[str]:
 def _discovery_subjects(user: User, hosts: tuple[str, ...]) -> Iterator[str]:
     """Yield the discovery subjects for all services, for this service by name, and for its instances."""
     yield "$SRV.*"
-    for name in (user, *(f"{user}-{host}" for host in hosts)) if hosts != ANY_HOST else ("*",):
+    own_names = (user, subjects.standby_name(user), *(f"{user}-{host}" for host in hosts))
+    for name in own_names if hosts != ANY_HOST else ("*",):
         yield f"$SRV.*.{name}"
         yield f"$SRV.*.{name}.*"
 

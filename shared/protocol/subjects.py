@@ -142,6 +142,11 @@ def inject(host: str) -> str:
     return f"pcie.{host}.inject"
 
 
+def standby_name(service: str) -> str:
+    """Return the name of the further NATS micro service that an instance registers while it is a standby."""
+    return f"{service}-standby"
+
+
 def log_level(service: str, instance: str) -> str:
     """Return the subject that sets the log level of one service instance."""
     return f"holdfast.service.{service}.{instance}.log"

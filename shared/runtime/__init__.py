@@ -39,6 +39,7 @@ from ._tasks import (
     cancel_and_wait,
     run_uncancellable,
     run_until_stopped,
+    seconds_until_tick,
     sleep_until_tick,
     start_tracked_task,
     wait_for_first,

@@ -16,8 +16,13 @@ async def sleep_until_tick(interval_s: float) -> None:
 
     Periodic messages then reach the NATS server together. On an idle host its wake-up costs more than the message.
     """
+    await asyncio.sleep(seconds_until_tick(interval_s))
+
+
+def seconds_until_tick(interval_s: float) -> float:
+    """Return how long `sleep_until_tick` would sleep."""
     slack_s = interval_s * _TICK_SLACK
-    await asyncio.sleep(interval_s + slack_s - (asyncio.get_running_loop().time() + slack_s) % interval_s)
+    return interval_s + slack_s - (asyncio.get_running_loop().time() + slack_s) % interval_s
 
 
 async def wait_for_first(

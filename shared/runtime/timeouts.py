@@ -20,6 +20,9 @@ JETSTREAM_REPLY_TIMEOUT_S: Final = timing.LEASE_RENEW_ATTEMPT_S  # the median Je
 DRIVER_CALL_RESEND_S: Final = 2.0  # the call or its reply may have been lost
 DRIVER_ABSENT_AFTER_S: Final = 3.0  # longer than a reconnect: if nothing listens by then, there is no driver
 
+# --- Periodic work shares this tick with the heartbeats, because a wake-up costs more than the work ---
+IDLE_TICK_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S / timing.HEARTBEATS_PER_TIMEOUT
+
 # --- The first connection to NATS: bounded, so that a wrong address fails visibly. The fabric does not wait ---
 NATS_FIRST_CONNECT_S: Final = 20.0  # a starting server needs a few seconds; then the supervisor retries
 

@@ -1,7 +1,9 @@
 """`python -m tests.large_host.idle`: print what an idle host costs in mode protect, and how soon it notices a pull.
 
 With `--against CHECKOUT`, that checkout runs at the same time, so that other load affects both alike. The monitor is
-scraped every 15 s. The bytes that Linux charges to a process exclude the file system's journal. `--loop-devices` gives
+scraped every 15 s. `check` is the command of holdfast-check.timer, with 1 MB of old log, which runs once a minute.
+
+The bytes that Linux charges to a process exclude the file system's journal. `--loop-devices` gives
 each host an ext4 file system of its own, and counts all writes at its block device.
 """
 
@@ -11,6 +13,7 @@ import contextlib
 import json
 import os
 import random
+import resource
 import statistics
 import subprocess
 import sys
@@ -18,11 +21,14 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice, product
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
 
+from holdfast.services.laboratory.bench.logs import generate_noise
+from holdfast.services.laboratory.stack.state_dir import LEDGER_FILE_NAME
 from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack
 from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol.fabric import Mode
@@ -40,6 +46,17 @@ _PULL_POLL_S: Final = 0.001
 _EMPTY_S: Final = 0.3
 _DISK_BYTES: Final = 1 << 30
 _DAY_S: Final = 86_400
+_CHECK_INTERVAL_S: Final = 60
+_CHECKS: Final = 7
+_OLD_LOG_LINES: Final = 9500  # 1 MB with those of the boot
+_NEW_LOG_LINES: Final = 20
+_BOOT_LINES: Final = (
+    "pci {}: [8086:0a54] type 00 class 0x010802 PCIe Endpoint",
+    "pci {}: BAR 0 [mem 0xa0000000-0xa0003fff 64bit]",
+    "pci {}: PME# supported from D0 D3hot D3cold",
+    "pci {}: BAR 0 [mem 0xa0000000-0xa0003fff 64bit]: assigned",
+    "pci {}: Adding to iommu group 17",
+)
 
 
 class Usage(NamedTuple):
@@ -58,12 +75,18 @@ class Result:
     device_mb_per_day: float = 0.0
     health: str = ""
     pulls_ms: list[float] = field(default_factory=list)
+    checks_s: dict[bool, list[float]] = field(default_factory=lambda: {True: [], False: []})  # by `has_services`
 
     def summarize(self) -> dict[str, float]:
         """Return the values to compare. One that was not measured is 0."""
         pulls_ms = self.pulls_ms or [0.0]
+        check_s = statistics.median(self.checks_s[True])
         return {
-            "CPU, % of a core": self.rows["total"][0],
+            "CPU of the services, % of a core": self.rows["total"][0],
+            "  with `check`": self.rows["total"][0] + 100 * check_s / _CHECK_INTERVAL_S,
+            "memory of the services, MB": self.rows["total"][2],
+            "CPU of one `check`, ms": 1e3 * check_s,
+            "  on a host without the services, ms": 1e3 * statistics.median(self.checks_s[False]),
             "charged to the processes, MB per day": self.rows["total"][1],
             "written to the block device, MB per day": self.device_mb_per_day,
             "pull to hand-over, mean, ms": statistics.mean(pulls_ms),
@@ -121,6 +144,38 @@ class IdleHost(LargeHost):
         health = next(line for line in text.splitlines() if line.startswith("holdfast_host_health"))
         return Result(rows, (self.read_device_bytes() - device_bytes) * to_mb_per_day, health)
 
+    async def measure_check(self, *, has_services: bool) -> float:
+        """Return the CPU seconds of one `holdfast check` with its child processes. The log has grown since the last."""
+        root = self.tree.root
+        with (root / "dmesg.txt").open("a") as log:
+            log.writelines(f"[{time.monotonic():12.6f}] {line}\n" for line in islice(self._noise, _NEW_LOG_LINES))
+        environment = {
+            "PATH": f"{root}{os.pathsep}{os.defpath}",
+            "PYTHONPATH": self.environment["PYTHONPATH"],
+            "HOLDFAST_RUN_DIR": self.environment["HOLDFAST_RUN_DIR"],
+            "HOLDFAST_LEDGER": str(self.state_dir / LEDGER_FILE_NAME if has_services else root / "ledger"),
+            **({"HOLDFAST_NATS_URL": self.url, "HOLDFAST_HOST": self.host} if has_services else {}),
+        }
+        command = (self.python_executable("check"), "-P", "-m", "tests.large_host.check", root, "--textfile", root)
+        before_s = _read_cpu_of_children_s()
+        done = await asyncio.to_thread(
+            subprocess.run, command, env=environment, capture_output=True, text=True, check=False
+        )
+        assert "functions" in done.stdout, done.stdout + done.stderr
+        return _read_cpu_of_children_s() - before_s
+
+    def write_old_log(self) -> None:
+        """Provide a `dmesg` that prints a boot, and then noise."""
+        root = self.tree.root
+        self._noise = generate_noise()
+        boot = ["Linux version 6.1.0 (builder@host)"]
+        for function in sorted((root / "sys/bus/pci/devices").iterdir()):
+            boot += (line.format(function.name) for line in _BOOT_LINES)
+        lines = enumerate([*boot, *islice(self._noise, _OLD_LOG_LINES)])
+        (root / "dmesg.txt").write_text("".join(f"[{number / 1000:12.6f}] {line}\n" for number, line in lines))
+        (root / "dmesg").write_text('#!/bin/sh\nexec cat "$0.txt"\n')
+        (root / "dmesg").chmod(0o755)
+
     async def measure_pull(self, slot: int) -> float:
         """Return the ms from a pull until the fabric has bound pciehp. Then insert the card again.
 
@@ -136,6 +191,11 @@ class IdleHost(LargeHost):
         self.tree.send_uevent("add", self.tree.add_function(slot, 0))
         await wait_until(lambda: not self.tree.has_pciehp(slot))
         return pull_ms
+
+
+def _read_cpu_of_children_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 @contextlib.contextmanager
@@ -180,6 +240,10 @@ async def measure(checkouts: Sequence[Path], options: argparse.Namespace) -> lis
         await asyncio.sleep(_SETTLE_S)
         os.sync()  # the writes of the start
         results = await asyncio.gather(*(host.measure_idle(options.seconds) for host in hosts))
+        for host in hosts:
+            host.write_old_log()
+        for has_services, _, (host, result) in product((True, False), range(_CHECKS), zip(hosts, results, strict=True)):
+            result.checks_s[has_services].append(await host.measure_check(has_services=has_services))
         for number in range(options.pulls):
             pulls_ms = await asyncio.gather(*(host.measure_pull(1 + number % SMALL_SLOTS) for host in hosts))
             for result, pull_ms in zip(results, pulls_ms, strict=True):

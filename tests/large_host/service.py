@@ -4,6 +4,11 @@ The service's lowest layer is wrapped, so that the stand-in kernel sees every wr
 write is appended to ROOT/trace. The wrappers use private names, which the checkout under test must have too.
 """
 
+import contextlib
+
+with contextlib.suppress(ImportError):  # as the service would, before structlog; release 0.10.0 lacks it
+    import holdfast.shared.base.lean_structlog  # noqa: F401
+
 import os
 import runpy
 import socket

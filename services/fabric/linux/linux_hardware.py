@@ -12,6 +12,7 @@ enumerated again once it responds.
 import asyncio
 import contextlib
 import itertools
+import operator
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from operator import attrgetter
@@ -61,7 +62,7 @@ from .poll_threads import PolledRead, PollThreads
 from .reset_inhibit import DisabledResetMap
 from .resources import read_resources
 
-_SpanData: TypeAlias = Sequence[tuple[ConfigSpan, bytes]]
+_SpanData: TypeAlias = Sequence[bytes]  # of the spans of one function
 
 _UEVENT_SETTLE_S: Final = 0.1  # each function of a card has its own uevent
 _DRIVER_UEVENT_ACTIONS: Final = frozenset({"bind", "unbind", "change"})  # they add or remove no function
@@ -195,13 +196,13 @@ class LinuxHardware:
         spans_by_function: dict[Address, list[ConfigSpan]] = {}
         for span in spans:
             spans_by_function.setdefault(span.address, []).append(span)
-        blocked = {span: make_rrs_response(span) for span in spans}
+        by_function = [span for own in spans_by_function.values() for span in own]
         last: tuple[tuple[_SpanData, ...] | None, tuple[bytes, ...]] = None, ()
 
         def join(values: tuple[_SpanData, ...]) -> tuple[bytes, ...]:
             nonlocal last
             if values != last[0]:  # rare on an idle host
-                data = blocked | dict(itertools.chain.from_iterable(values))
+                data = dict(zip(by_function, itertools.chain.from_iterable(values), strict=True))
                 last = values, tuple(data[span] for span in spans)
             return last[1]
 
@@ -210,15 +211,15 @@ class LinuxHardware:
 
     def _make_polled_read(self, function: Address, spans: Sequence[ConfigSpan]) -> PolledRead[_SpanData]:
         directory = self._config_path(function).parent
-        registers = [(span, PolledRegister(directory, span.offset, span.length)) for span in spans]
+        reads = [PolledRegister(directory, span.offset, span.length).read for span in spans]
 
         def read() -> _SpanData:
             try:
-                return [(span, register.read()) for span, register in registers]
+                return list(map(operator.call, reads))
             except OSError:
-                return list(zip(spans, self._read(spans), strict=True))
+                return self._read(spans)
 
-        return PolledRead(function, read, ())
+        return PolledRead(function, read, list(map(make_rrs_response, spans)))
 
     def _read(self, spans: Sequence[ConfigSpan]) -> list[bytes]:
         """Read spans of one function."""

@@ -59,9 +59,9 @@ class PollThreads:
         return _Poll(self, reads, interval_s, is_done).result
 
 
-@dataclass
+@dataclass(slots=True)
 class _Round(Generic[V]):
-    pending: Iterator[tuple[int, threading.Lock, PolledRead[V]]]
+    pending: Iterator[tuple[int, threading.Lock, Callable[[], V]]]
     values: list[V]
     cpu_s: float = 0.0
 
@@ -83,7 +83,9 @@ class _Poll(Generic[V]):
         self._threads = threads
         self._interval_s = interval_s
         self._is_done = is_done
-        self._reads = [(index, threads.lock_by_function[read.function], read) for index, read in enumerate(reads)]
+        self._polled_reads = reads
+        self._reads = [(index, threads.lock_by_function[read.function], read.call) for index, read in enumerate(reads)]
+        self._values_if_blocked = [read.if_blocked for read in reads]
         self._lock = threading.Lock()  # for the following
         self._round: _Round[V] | None = None  # until its values are complete
         self._waiting = 0  # threads that have a turn scheduled
@@ -108,13 +110,17 @@ class _Poll(Generic[V]):
                 self.result.set_exception(error)
 
     def _ends_before(self, moment: float) -> bool:
-        if self._running.acquire(timeout=max(0.0, moment - time.monotonic())):
+        has_ended = self._running.acquire(timeout=max(0.0, moment - time.monotonic()))
+        if has_ended:
             self._running.release()
-        return self.result.done()
+        return has_ended
 
     def _start_round(self) -> _Round[V]:
-        late = self._threads.late_value_by_function
-        return _Round(iter(self._reads), [late.pop(read.function, read.if_blocked) for _, _, read in self._reads])
+        values = self._values_if_blocked.copy()
+        if late := self._threads.late_value_by_function:
+            for index, read in enumerate(self._polled_reads):
+                values[index] = late.pop(read.function, read.if_blocked)
+        return _Round(iter(self._reads), values)
 
     def _take_turn(self) -> float | None:
         """Start a round, or continue one. Return the time of this thread's next turn; None if it is not needed."""
@@ -126,11 +132,11 @@ class _Poll(Generic[V]):
             current = self._round = self._round or self._start_round()
         started = time.thread_time()
         for index, lock, read in current.pending:
-            if lock.acquire(blocking=False):
+            if lock.acquire(False):
                 try:
-                    current.values[index] = read.call()
+                    current.values[index] = value = read()
                     if self._round is not current:
-                        self._threads.late_value_by_function[read.function] = current.values[index]
+                        self._threads.late_value_by_function[self._polled_reads[index].function] = value
                 finally:
                     lock.release()
         with self._lock:

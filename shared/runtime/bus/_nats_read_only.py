@@ -32,6 +32,8 @@ _MAX_QUEUED_REQUESTS: Final = 8  # not lower, or one slow request would keep PON
 _PARSE_SLICE_PAUSE_S: Final = 0.002
 _QUEUE_POLL_S: Final = 0.02
 _MAX_FLUSH_WAIT_S: Final = 0.5
+_MAX_SKIPPED_PINGS: Final = 10
+_PONG: Final = b"PONG\r\n"
 
 
 def urgent_subject_for(subject: str) -> str | None:
@@ -45,6 +47,10 @@ class _ThrottledParser(Parser):
     """A protocol parser that reads more input only while few requests are queued."""
 
     async def parse(self, data: bytes = b"") -> None:
+        if data == _PONG:  # a pause would wake an idle service once more
+            await super().parse(data)
+            return
+        self.nc.has_received_since_ping = True
         for start in range(0, len(data), _PARSE_SLICE_BYTES):
             await super().parse(data[start : start + _PARSE_SLICE_BYTES])
             await asyncio.sleep(_PARSE_SLICE_PAUSE_S)
@@ -67,6 +73,9 @@ class ReadOnlyClient(PatchedNatsClient):
         self._main = main
         self._ps = _ThrottledParser(self)
         self._handler_lock = asyncio.Lock()
+        self.has_received_since_ping = False
+        self._skipped_pings = 0
+        self._main_reconnects = 0  # at the last ping
 
     @property
     def queued_requests(self) -> int:
@@ -110,6 +119,18 @@ class ReadOnlyClient(PatchedNatsClient):
             await asyncio.sleep(
                 max(_MIN_PAUSE_S, min(_PAUSE_TO_HANDLING_RATIO * (loop.time() - started), _MAX_PAUSE_S))
             )
+
+    def _begin_ping(self) -> bool:
+        """Skip most pings while this connection is idle, and the main one shows that the server responds."""
+        reconnects = self._main.stats["reconnects"]
+        is_server_well = self._main.is_connected and reconnects == self._main_reconnects
+        if is_server_well and not self.has_received_since_ping and self._skipped_pings < _MAX_SKIPPED_PINGS:
+            self._skipped_pings += 1
+            return False
+        self.has_received_since_ping = False
+        self._skipped_pings = 0
+        self._main_reconnects = reconnects
+        return True
 
     def _log_connection_error(self, error: Exception) -> None:
         if self._main.is_connected:  # otherwise the main connection reports the outage

@@ -1,11 +1,11 @@
 """The Prometheus metrics of a process: counters derived from its events, and gauges read at scrape time.
 
-Nothing else is counted or cached, so a metric cannot contradict the events.
+Nothing else is counted, so a metric cannot contradict the events.
 """
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 import prometheus_client as prometheus
@@ -33,9 +33,11 @@ class Metrics:
         self._service = service
         self._sources = list(sources)
         self._new_hosts: set[str] = set()  # whose series the next scrape initializes
-        self._registry = prometheus.CollectorRegistry()
-        prometheus.ProcessCollector(registry=self._registry)
-        self._registry.register(_GaugeCollector(service, self._read_samples))
+        self._process = prometheus.ProcessCollector(registry=None)
+        self._registry = prometheus.CollectorRegistry()  # of the counters
+        # Formatting a thousand unchanged series would be a quarter of an idle service's CPU time.
+        self._render_gauges = lru_cache(maxsize=1)(partial(_render_gauges, service))
+        self._counters_text: bytes | None = None
         self._events = self._make_counter(EVENTS_METRIC.name, EVENTS_METRIC.description, *EVENTS_METRIC.label_names)
         self._counters = {
             spec: self._make_counter(spec.name, spec.description, *spec.label_names) for spec in EVENT_COUNTER_SPECS
@@ -53,7 +55,13 @@ class Metrics:
         """Return everything in Prometheus' text format, and its content type. Does not block."""
         while self._new_hosts:
             self._initialize_series(self._new_hosts.pop())
-        return prometheus.generate_latest(self._registry), prometheus.CONTENT_TYPE_LATEST
+            self._counters_text = None
+        if self._counters_text is None:
+            self._counters_text = prometheus.generate_latest(self._registry)
+        gauges_text = self._render_gauges(tuple(sample for source in self._sources for sample in source()))
+        return prometheus.generate_latest(
+            self._process
+        ) + gauges_text + self._counters_text, prometheus.CONTENT_TYPE_LATEST
 
     @contextlib.contextmanager
     def temporary_gauge_source(self, source: GaugeSource) -> Iterator[None]:
@@ -88,6 +96,7 @@ class Metrics:
                 self._durations.labels(self._service, host, *labels)
 
     def _count_event(self, event: Event, errors: ErrorCountTracker) -> None:
+        self._counters_text = None
         common_labels = (self._service, event.host)
         self._events.labels(*common_labels, *EVENTS_METRIC.label_values(event)).inc()
         for spec in EVENT_COUNTER_SPECS:
@@ -102,17 +111,17 @@ class Metrics:
     def _make_counter(self, name: str, description: str, *labels: str) -> prometheus.Counter:
         return prometheus.Counter(name, description, (*_COMMON_LABELS, *labels), registry=self._registry)
 
-    def _read_samples(self) -> Iterator[GaugeSample]:
-        for source in self._sources:
-            yield from source()
+
+def _render_gauges(service: str, samples: Iterable[GaugeSample]) -> bytes:
+    return prometheus.generate_latest(_GaugeCollector(service, samples))
 
 
 class _GaugeCollector(Collector):
-    """Reads all gauges for one scrape."""
+    """The gauges of one scrape."""
 
-    def __init__(self, service: str, read: Callable[[], Iterable[GaugeSample]]) -> None:
+    def __init__(self, service: str, samples: Iterable[GaugeSample]) -> None:
         self._service = service
-        self._read = read
+        self._samples = samples
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
         """Yield every metric, even without samples, so that it does not disappear with its last one."""
@@ -120,6 +129,6 @@ class _GaugeCollector(Collector):
         for gauge in gauges.ALL_GAUGES:
             kind = CounterMetricFamily if gauge.name.endswith(_COUNTER_SUFFIX) else GaugeMetricFamily
             families[gauge.name] = kind(gauge.name, gauge.description, labels=("service", *gauge.labels))
-        for sample in self._read():
+        for sample in self._samples:
             families[sample.gauge.name].add_metric((self._service, *sample.labels), sample.value)
         yield from families.values()

@@ -78,6 +78,7 @@ class HostOwnership:
         self.key = key
         self.lost = asyncio.Event()  # set while this instance does not own the host
         self.lost.set()
+        self.is_standing_by = asyncio.Event()  # set once another instance has been seen to own the host
         self.observed_owner: str | None = None  # while standing by, as of the last poll; None if unknown
         self.store_error = ""  # why JetStream does not store heartbeats; empty once the record has changed
         self._ignored_write_count = 0  # in a row
@@ -119,7 +120,6 @@ class HostOwnership:
         loop = asyncio.get_running_loop()
         last_revision: int | None = None
         unchanged_since = loop.time()
-        standby_logged = False
         while True:
             polled_at = loop.time()
             try:
@@ -151,9 +151,9 @@ class HostOwnership:
                 _log.debug("ownership not acquired", key=self.key, error=str(error))
                 await asyncio.sleep(self._heartbeat_timeout_s / _RETRIES_PER_TIMEOUT)
             else:
-                if not standby_logged and not free:
+                if not self.is_standing_by.is_set() and not free:
                     _log.info("standby", key=self.key, owner=record.owner if record else None)
-                    standby_logged = True
+                    self.is_standing_by.set()
                 await asyncio.sleep(self._heartbeat_timeout_s / _HEARTBEATS_PER_TIMEOUT)
 
     async def send_heartbeats(self) -> None:

@@ -8,6 +8,7 @@ A missing prerequisite ends the process with a one-line message and a specific e
 import argparse
 import asyncio
 import contextlib
+import gc
 import os
 import signal
 import sys
@@ -47,6 +48,7 @@ _SIGNAL_EXIT_BASE: Final = 128  # a shell reports death by signal N as 128 + N
 # The units retry these, because a key, a certificate or the clock may be corrected at any time.
 _RETRIED_EXIT_CODES: Final = frozenset({EXIT_UNTRUSTED, EXIT_BAD_CREDENTIAL})
 _RETRY_DELAY_S: Final = 10.0
+_ALLOCATIONS_PER_COLLECTION: Final = 10_000  # an operation creates many objects, and few cycles
 
 PrerequisiteCheck = Callable[[Settings], object]  # its return value is ignored
 _log = structlog.get_logger()
@@ -192,6 +194,8 @@ def launch_process(
         _exit_before_logging(service, FatalError(f"invalid settings\n{error}", EXIT_USAGE))
     except FatalError as fatal:
         _exit_before_logging(service, fatal)
+    gc.freeze()  # later collections skip the imported modules
+    gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         code = runner.run(_run_main(ServiceProcess(service, settings), main, check, before_retry))
     sys.exit(code)

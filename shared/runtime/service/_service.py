@@ -147,7 +147,11 @@ class _HostSupervisor:
         )
         ownership.store_error = self._served_host_by_name[host].store_error  # until a write succeeds
         self._served_host_by_name[host].ownership = ownership
-        acquiring = await run_until_stopped(self._stopping.wait(), ownership.acquire())
+        announcing = asyncio.create_task(self._announce_standby(ownership), name=f"standby {key}")
+        try:
+            acquiring = await run_until_stopped(self._stopping.wait(), ownership.acquire())
+        finally:
+            announcing.cancel()
         if acquiring.cancelled():
             return
         acquiring.result()
@@ -157,6 +161,25 @@ class _HostSupervisor:
         finally:
             await ownership.release()
             await cancel_and_wait(heartbeats)
+
+    async def _announce_standby(self, ownership: HostOwnership) -> None:
+        """Answer pings under the name for standbys, until cancelled.
+
+        NATS reports at once if no process listens to a subject. So a client need not wait to learn that there is none.
+        """
+        await ownership.is_standing_by.wait()
+        backoff = Backoff()
+        while True:
+            try:
+                subscription = await self._bus.serve(subjects.standby_name(self._process.service), {})
+            except BusError:
+                await asyncio.sleep(backoff.next_delay_s())
+            else:
+                break
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await subscription.close()
 
     async def _run_runner(self, host: str, ownership: HostOwnership | None) -> None:
         """Run the host's runner. It gets a grace period at shutdown, but none when the ownership is lost."""

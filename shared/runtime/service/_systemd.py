@@ -4,16 +4,18 @@ The service is reported as ready when /readyz succeeds; otherwise the status lin
 reason. Each message is also a watchdog ping, so systemd restarts a process whose event loop hangs.
 """
 
-import asyncio
 import contextlib
 import os
 import socket
 from typing import Final
 
+from holdfast.shared.runtime import timeouts
+from holdfast.shared.runtime._tasks import sleep_until_tick
+
 from ._health import ProcessHealth
 
 _NOTIFY_SOCKET_VARIABLE: Final = "NOTIFY_SOCKET"  # a leading `@` in it denotes an abstract address
-_NOTIFY_INTERVAL_S: Final = 1.0
+_STARTING_INTERVAL_S: Final = 1.0
 
 
 def is_run_by_systemd() -> bool:
@@ -32,7 +34,7 @@ def notify_systemd(*assignments: str) -> None:
 
 
 async def notify_systemd_periodically(health: ProcessHealth) -> None:
-    """Send the readiness and a watchdog ping every second, until cancelled."""
+    """Send the readiness and a watchdog ping every second or two, until cancelled."""
     while is_run_by_systemd() and not health.stopping:
         readiness = health.readiness()
         status = "ready" if readiness.ready else f"waiting: {'; '.join(readiness.reasons)}"
@@ -40,4 +42,4 @@ async def notify_systemd_periodically(health: ProcessHealth) -> None:
         if readiness.ready:
             assignments.append("READY=1")
         notify_systemd(*assignments)
-        await asyncio.sleep(_NOTIFY_INTERVAL_S)
+        await sleep_until_tick(timeouts.IDLE_TICK_S if readiness.ready else _STARTING_INTERVAL_S)

@@ -6,6 +6,9 @@ from typing import Any
 
 import pytest
 
+from holdfast.shared.client import Session
+from holdfast.shared.client._services import query_services
+from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import EventType
@@ -32,6 +35,7 @@ from holdfast.shared.protocol.requests import (
     SlotReport,
     SlotRequest,
 )
+from holdfast.shared.settings.target import BusTarget
 from tests.integration.bench import Bench, simulated_stack_fixture
 from tests.integration.conftest import TOPOLOGIES, StartStack
 from tests.integration.hold_client import HeldPort
@@ -333,3 +337,23 @@ async def test_slow_driver_is_bound_once_and_awaited(start_stack: StartStack) ->
     bench = await start_stack(BENCH.replace('driver = {name = "nvme"}', slow, 1))
     device = (await bench.registry())["0000:01:00.0"]
     assert (device.driver, device.generation) == ("nvme", 1)
+
+
+@pytest.mark.parametrize("slow", ["standby", "coordinator"])
+async def test_status_lists_a_standby_whichever_instance_is_slow(start_stack: StartStack, slow: str) -> None:
+    bench = await start_stack(BENCH)
+    await bench.stack.spawn("coordinator", "standby")
+    session = Session(bench.bus, BusTarget("test", bench.host, 10.0))
+
+    async def read_coordinator():
+        return next(state for state in (await query_services(session)).services if state.service == "coordinator")
+
+    async def has_standby():
+        return (await read_coordinator()).standby or None
+
+    await bench.eventually(has_standby, "a standby")
+    await asyncio.sleep(1)
+    bench.kill(slow, signal.SIGSTOP)
+    asyncio.get_running_loop().call_later(0.2, bench.kill, slow, signal.SIGCONT)
+    state = await read_coordinator()
+    assert (state.alive, len(state.standby), state.health) == (True, 1, Health.HEALTHY)

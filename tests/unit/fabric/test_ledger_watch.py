@@ -57,7 +57,7 @@ class SteppedWatch:
         self.context = SimpleNamespace(log=structlog.get_logger(), ledger_health=None)
         self._pauses, self._fsync = asyncio.Queue(), os.fsync
         monkeypatch.setattr(os, "fsync", self._sync)
-        monkeypatch.setattr(ledger_watch, "asyncio", SimpleNamespace(sleep=self._pause))
+        monkeypatch.setattr(ledger_watch, "sleep_until_tick", self._pause)
         monkeypatch.setattr(ledger_watch, "_PROBE_TIMEOUT_S", 120)
 
     async def __aenter__(self):

@@ -3,8 +3,10 @@
 import contextlib
 import json
 import os
+import re
 import threading
 from collections.abc import Collection, Iterator, Mapping
+from functools import lru_cache
 from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -20,6 +22,7 @@ HAND_OVER_PREFIX: Final = "watchdog-hands-over-"  # followed by the port
 PROCESS_NAME: Final = "pciehp-watchdog"  # at most 15 characters
 _MAX_READ_WAIT_S: Final = 0.1
 _LATE_RENEWAL_S: Final = 1.5
+_TIMES_REGEX: Final = re.compile(rb'\{"deadline": ([\d.]+), "renewed_at": ([\d.]+), ')
 
 
 class Orders(NamedTuple):
@@ -51,11 +54,23 @@ class Orders(NamedTuple):
         }
 
 
+_NO_ORDERS: Final = Orders()
+
+
 def parse_orders(data: bytes) -> Orders:
     """Decode the file. Another release's orders disarm this process, so that their fabric can start its own."""
+    # The fabric renews the times every second, and the rest seldom changes.
+    if (times := _TIMES_REGEX.match(data)) is None:
+        return _decode_orders(data)
+    orders = _decode_orders(b"{" + data[times.end() :])
+    return orders if orders is _NO_ORDERS else orders._replace(deadline=float(times[1]), renewed_at=float(times[2]))
+
+
+@lru_cache(maxsize=1)
+def _decode_orders(data: bytes) -> Orders:
     content = json.loads(data) if data else None
     if content is None or content.get("format", 1) > ORDERS_FORMAT or content.get("release") not in {None, __version__}:
-        return Orders()
+        return _NO_ORDERS
     content |= {"slots": tuple(content["slots"]), "encoded_identities": content["identities"]}
     return Orders(**{name: content[name] for name in Orders._fields if name in content})
 

@@ -162,7 +162,8 @@ class RecoveryActor(Actor[PortMessage]):
             pending.lease, self.port, Priority.RECOVERY, pending.cause, self._required_scope(pending.cause)
         )
         try:
-            reply = await sessions.fabric.open_lease(msgspec.structs.replace(command, if_needed=True))
+            with sessions.mask_first.opening_lease():
+                reply = await sessions.fabric.open_lease(msgspec.structs.replace(command, if_needed=True))
         except BusError:
             self._queue_recovery(pending, None)  # it may have been opened, so the retry uses the same id
             return Accepted(lease=pending.lease)

@@ -44,7 +44,7 @@ class DeviceTrackingActor(PortActor):
         self.host = host
         self._card_memory = CardMemory()
         self._unbound_functions: set[Address] = set()  # outside any lease, so their next bind starts a new generation
-        self._layout_leases: set[str] = set()  # closed leases with a new layout, after which the topology was read
+        self._followed_leases: set[str] = set()  # closed leases whose changes of a layout, if any, were followed
         # For records without `reported_lease`. An older lease may have been reported, or have had another card.
         self._last_leases_at_first_read: dict[Address, str] = {}
         self._earlier_rebinds: dict[Address, tuple[str, ...]] = {}  # the same: those leases at the first read
@@ -128,21 +128,22 @@ class DeviceTrackingActor(PortActor):
 
     async def _follow_new_layout(self, observation: PortObservation) -> bool:
         """Return whether a lease has changed a card's layout since the last read, which then used old offsets."""
+        closed = {retired.lease.id: retired for retired in observation.lease_list.retired}
         remaining_by_lease = {
-            retired.lease.id: {item.function for item in retired.outcomes if item.result is not FunctionResult.REMOVED}
-            for retired in observation.lease_list.retired
-            if any(outcome.layout_change for outcome in retired.outcomes)
+            lease: {item.function for item in retired.outcomes if item.result is not FunctionResult.REMOVED}
+            for lease, retired in closed.items()
+            if lease not in self._followed_leases and any(outcome.layout_change for outcome in retired.outcomes)
         }
-        new = remaining_by_lease.keys() - self._layout_leases
-        if not new:
+        if not remaining_by_lease:
+            self._followed_leases = set(closed)
             return False
         topology = await self.host.refresh_topology()
         for device in observation.devices:
             latest = next((retired.lease.id for retired in observation.closed_leases(device.function)), "")
-            is_gone = latest in new and device.function not in remaining_by_lease[latest]
+            is_gone = latest in remaining_by_lease and device.function not in remaining_by_lease[latest]
             if is_gone and topology.find(device.function) is None:
                 await self.remove_device(device, "the card no longer has this function")
-        self._layout_leases = set(remaining_by_lease)
+        self._followed_leases = set(closed)
         return topology.find(self.port) is not None
 
     async def _read_port_state(self, effect: ReadPortGroups) -> tuple[tuple[tuple[RegisterValue, ...], ...], LeaseList]:

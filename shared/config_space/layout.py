@@ -79,6 +79,9 @@ class Layout:
     def clip(self, offset: int, length: int) -> list[tuple[int, int]]:
         """Return the offset and the length of each defined part of a range."""
         end = offset + length
+        for start, stop in self._ranges:
+            if start <= offset < end <= stop:  # a register, which is by far the most common
+                return [(offset, length)]
         parts = ((max(start, offset), min(stop, end)) for start, stop in self._ranges if start < end and offset < stop)
         return [(start, stop - start) for start, stop in parts]
 

@@ -53,16 +53,18 @@ def _iter_addresses_below(bridge: SimulatedFunction) -> Iterator[Address]:
 
 
 def _find_function_below(bridge: SimulatedFunction, address: Address) -> SimulatedFunction | None:
-    secondary = bridge.get_register(reg.SECONDARY_BUS) if bridge.spec.is_bridge else 0
-    if not 0 < secondary <= address.bus <= bridge.get_register(reg.SUBORDINATE_BUS) or not _forwards_requests(bridge):
+    secondary, subordinate = bridge.config_space.to_bytes(reg.SECONDARY_BUS.offset, 2)
+    if not 0 < secondary <= address.bus <= subordinate or not bridge.spec.is_bridge or not _forwards_requests(bridge):
         return None
     if address.bus > secondary:
-        return next(filter(None, (_find_function_below(child, address) for child in bridge.children)), None)
-    device_and_function = address.device, address.function
-    candidates = _addressable_children(bridge)
-    return next(
-        (child for child in candidates if (child.address.device, child.address.function) == device_and_function), None
-    )
+        for child in bridge.children:
+            if found := _find_function_below(child, address):
+                return found
+        return None
+    for child in _addressable_children(bridge):
+        if child.address.device == address.device and child.address.function == address.function:
+            return child
+    return None
 
 
 def _addressable_children(bridge: SimulatedFunction) -> Iterator[SimulatedFunction]:

@@ -1,7 +1,10 @@
 """The bits and fields of the registers."""
 
 from enum import IntEnum, IntFlag
+from functools import lru_cache
 from typing import Final
+
+_CACHED_INTERSECTIONS: Final = 256  # for each register
 
 
 class RegisterBits(IntFlag):
@@ -13,6 +16,10 @@ class RegisterBits(IntFlag):
     def __init_subclass__(cls) -> None:
         # Python defines `~` on every flag class that does not have its own yet.
         setattr(cls, "__invert__", lambda flags: ~flags.value)  # noqa: B010 - mypy rejects an assignment
+        # Likewise for `&`, which is slow, and is applied to few distinct values.
+        intersect = lru_cache(_CACHED_INTERSECTIONS, typed=True)(IntFlag.__and__)
+        setattr(cls, "__and__", intersect)  # noqa: B010
+        setattr(cls, "__rand__", intersect)  # noqa: B010
 
 
 class CapabilityId(IntEnum):

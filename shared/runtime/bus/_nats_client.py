@@ -22,7 +22,7 @@ import contextlib
 import re
 import secrets
 import ssl
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 import nats.errors
@@ -31,8 +31,8 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.nuid import NUID
 
-from holdfast.shared.pcie import timing
 from holdfast.shared.protocol.subjects import is_urgent
+from holdfast.shared.runtime import timeouts
 from holdfast.shared.runtime._crashes import report_crash
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._settings import Settings, TlsMode
@@ -42,7 +42,7 @@ from . import _nats_security as security
 from ._bus import UNAUTHENTICATED_SERVER_WARNING, BusAuthError
 
 # That of the default heartbeats. A frozen server is noticed 2 to 3.7 s after it has stopped.
-PING_INTERVAL_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S / timing.HEARTBEATS_PER_TIMEOUT
+PING_INTERVAL_S: Final = timeouts.IDLE_TICK_S
 PONG_TIMEOUT_S: Final = 2.0
 RECONNECT_WAIT_S: Final = 0.2
 CONNECT_TIMEOUT_S: Final = 2
@@ -85,6 +85,7 @@ class PatchedNatsClient(Client):
         super().__init__()
         self._retry_after_auth_error = retry_after_auth_error
         self.auth_error: BusAuthError | None = None
+        self.before_write: Callable[[], None] = lambda: None  # a task that this wakes can still join the write
         self._nuid = _RandomInboxTokens()
         self.slow_consumer_count = 0
         self.closed = asyncio.Event()  # closed permanently: no reconnect follows
@@ -223,6 +224,7 @@ class PatchedNatsClient(Client):
         await super()._connect_to_server(server)
 
     async def _flush_pending(self, force_flush: bool = False) -> Any:
+        self.before_write()
         # Once its flusher task has failed, nats-py writes in the caller's task until the reader notices the loss and
         # reconnects. uvloop raises RuntimeError for a closed socket.
         with contextlib.suppress(OSError, RuntimeError):
@@ -241,9 +243,14 @@ class PatchedNatsClient(Client):
                     if self._pings_outstanding:
                         await self._process_op_err(nats.errors.StaleConnectionError())
                         return
-                    self._pings_outstanding = 1
-                    deadline = clock() + PONG_TIMEOUT_S
-                    await self._send_ping()
+                    if self._begin_ping():
+                        self._pings_outstanding = 1
+                        deadline = clock() + PONG_TIMEOUT_S
+                        await self._send_ping()
+
+    def _begin_ping(self) -> bool:
+        """Return whether to test the connection in this interval."""
+        return True
 
     async def _send_ping(self, future: asyncio.Future[bool] | None = None) -> None:
         self._pongs.append(future or asyncio.get_running_loop().create_future())

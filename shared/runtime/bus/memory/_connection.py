@@ -245,6 +245,7 @@ class MemoryBus:
     def _require_connection(self, subject: str) -> None:
         if not self._connected.is_set():
             raise BusUnreachable(f"{subject}: there is no connection")
+        self._outbox.send_now()
 
     # --- Requests ---
 
@@ -270,7 +271,7 @@ class MemoryBus:
     def _dispatch_request(
         self, kind: RequestType, handler: Callable[[Request], object], delivered: DeliveredMessage
     ) -> None:
-        request = _MemoryRequest(delivered)
+        request = _MemoryRequest(delivered, self._outbox)
         try:
             request.message = decode(delivered.data, kind)
         except ProtocolError as error:
@@ -359,8 +360,9 @@ class _MemoryRequest:
     message: Message
     requester: Requester | None = None  # there are no users
 
-    def __init__(self, delivered: DeliveredMessage) -> None:
+    def __init__(self, delivered: DeliveredMessage, outbox: EventOutbox) -> None:
         self.subject = delivered.subject
+        self._outbox = outbox
         self._on_reply = delivered.on_reply
         self._given_trace_id = delivered.trace_id
         self._as_json = is_json(delivered.data)
@@ -386,6 +388,7 @@ class _MemoryRequest:
     def send_reply(self, reply: Message) -> None:
         """Send the reply without awaiting. Do nothing if the message has no reply callback."""
         if self._on_reply is not None:
+            self._outbox.send_now()
             self._on_reply(encode(reply, as_json=self._as_json))
 
 

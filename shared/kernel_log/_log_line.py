@@ -6,6 +6,7 @@ or `NVRM: `.
 """
 
 import re
+from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -17,6 +18,7 @@ from ._calendar import DAY_S, LoggedDate, parse_date
 ADDRESS_REGEX: Final = r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]"
 PCI_CORE_PREFIXES: Final = ("pci", "pcieport", "pciehp", "aer", "dpc")  # not the name of an endpoint's driver
 
+_CACHED_ADDRESSES: Final = 4096
 _CALLER_ID_REGEX: Final = r"(?: ?\[ *[TC]?\d+\])*"  # CONFIG_PRINTK_CALLER
 # Must not match the Unix time, with four decimals, that NetworkManager puts into its syslog messages.
 _UPTIME_REGEX: Final = re.compile(
@@ -68,6 +70,7 @@ class TruncatedLineError(ValueError):
     """A line starts like a known message but is truncated or garbled."""
 
 
+@lru_cache(_CACHED_ADDRESSES)  # identical objects compare faster
 def parse_logged_address(text: str) -> Address:
     """Parse an address, including the five-digit domains of Intel VMD. Raises TruncatedLineError."""
     domain, _, rest = text.partition(":")

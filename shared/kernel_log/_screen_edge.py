@@ -19,7 +19,8 @@ class ScreenEdge:
 
     def add_plain_line(self, text: str) -> None:
         """Record a line that has a timestamp, and ends with neither a space nor a mark."""
-        self._max_width_by_form[True] = max(self._max_width_by_form[True], len(text))
+        if len(text) > self._max_width_by_form[True]:  # noqa: PLR1730 - `max` is several times slower
+            self._max_width_by_form[True] = len(text)
 
     def add_line(self, number: int, text: str, *, is_timed: bool) -> bool:
         """Record a line, and return whether it ends with the mark of a pager."""

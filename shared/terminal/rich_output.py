@@ -2,12 +2,14 @@
 
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import zip_longest
 from typing import Any, Final, TextIO, TypeAlias, cast
 
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, JustifyMethod, RenderableType
-from rich.segment import Segment
+from rich.segment import Segment, Segments
 from rich.table import Table
 from rich.text import Text
 
@@ -16,6 +18,7 @@ from holdfast.shared.text.printable import escape_unprintable
 _COLUMNS_WITHOUT_TERMINAL: Final = 10_000  # without a terminal; a wrapped table cannot be searched with grep
 _TRAILING_PADDING_REGEX: Final = re.compile(r" +(?=\n)")
 _EMPTY_CELL_TEXT: Final = "-"
+_HEADER_STYLE: Final = "bold"
 _COLUMN_GAP: Final = 2  # rich's spacing between two columns
 _MIN_WRAP_WIDTH: Final = 28  # longer text with spaces may be wrapped down to this width
 
@@ -93,14 +96,47 @@ def print_table(
     if not any(cells.values()):
         out.print(empty)
         return
-    table = Table(box=None, pad_edge=False, header_style="bold", title=title, title_justify="left")
-    shown = select_fitting_columns(cells, optional_columns, out.width)
-    for name in shown:
+    shown = {name: cells[name] for name in select_fitting_columns(cells, optional_columns, out.width)}
+    widths = [max(cell_len(name), *map(_cell_width, column)) for name, column in shown.items()]
+    if title is not None:
+        out.print(title, style="table.title")
+    if sum(widths) + _COLUMN_GAP * (len(widths) - 1) <= out.width:
+        out.print(Segments(_align_cells(out, shown, widths, right_aligned)))
+    else:
+        out.print(_make_wrapping_table(shown, right_aligned))
+
+
+def _make_wrapping_table(cells: Mapping[str, Sequence[Text]], right_aligned: str | None) -> Table:
+    table = Table(box=None, pad_edge=False, header_style=_HEADER_STYLE)
+    for name, column in cells.items():
         justify: JustifyMethod = "right" if name == right_aligned else "left"
-        table.add_column(name, overflow="fold", no_wrap=not _is_wrappable(cells[name]), justify=justify)
-    for row in zip(*(cells[name] for name in shown), strict=True):
+        table.add_column(name, overflow="fold", no_wrap=not _is_wrappable(column), justify=justify)
+    for row in zip(*cells.values(), strict=True):
         table.add_row(*row)
-    out.print(table)
+    return table
+
+
+def _align_cells(
+    out: Console, cells: Mapping[str, Sequence[Text]], widths: Sequence[int], right_aligned: str | None
+) -> Iterator[Segment]:
+    """Lay out a table that needs no wrapping. For a host with thousands of functions, rich would take seconds."""
+    header = [Text(name, _HEADER_STYLE) for name in cells]
+    for row in (header, *zip(*cells.values(), strict=True)):
+        lines_by_cell = (Segment.split_lines(_to_segments(out, cell)) for cell in row)
+        for line in zip_longest(*lines_by_cell, fillvalue=[]):
+            margin = 0
+            for name, width, part in zip(cells, widths, line, strict=True):
+                padding = width - Segment.get_line_length(part)
+                before = padding if name == right_aligned else 0
+                yield Segment(" " * (margin + before))
+                yield from part
+                margin = padding - before + _COLUMN_GAP
+            yield Segment.line()
+
+
+def _to_segments(out: Console, cell: Text) -> Iterable[Segment]:
+    segments = cell.render(out, end="\n")
+    return Segment.apply_style(segments, out.get_style(cell.style)) if cell.style else segments
 
 
 def select_fitting_columns(
@@ -125,7 +161,7 @@ def _is_wrappable(column: Sequence[Text]) -> bool:
 
 
 def _cell_width(cell: Text) -> int:
-    return max(line.cell_len for line in cell.split(include_separator=True, allow_blank=True))
+    return max(map(cell_len, cell.plain.split("\n")))
 
 
 def _to_cell(value: object) -> Text:

@@ -10,7 +10,7 @@ import contextlib
 import io
 import quopri
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -31,6 +31,7 @@ _HEX_ROW_REGEX: Final = re.compile(r"([0-9a-f]{2,3}):(\s+)(.*)", re.IGNORECASE)
 _DRIVER_LINE_REGEX: Final = re.compile(r"Kernel driver in use: (\S+)")  # -k, and every -v
 _VALID_DUMP_SIZES: Final = (0, 64, 128, 256, 4096)  # bytes per function with -x (CardBus: 128), -xxx and -xxxx
 _HEX_BYTES_REGEX: Final = re.compile(r"[0-9a-f]{2}(?: [0-9a-f]{2}){0,15}", re.IGNORECASE)
+_PLAIN_ROW_REGEX: Final = re.compile("[0-9a-f]{2,3}:" + " [0-9a-f][0-9a-f]" * 16)
 MAX_LINE_CHARS: Final = 4096
 _LINE_BREAKS: Final = "\n\r\v\f\x1c\x1d\x1e\x85\u2028\u2029"  # those of str.splitlines
 _PACKED_REGEX: Final = re.compile(rb"\x1f\x8b|\xfd7zXZ|BZh|\x28\xb5\x2f\xfd|.{257}ustar", re.DOTALL)
@@ -104,10 +105,20 @@ def parse_lspci_text(text: str) -> HostDump:
     """Return the config image of every function. Raises DumpError, naming the offending line, or LimitError."""
     breaks = sum(text.count(character) for character in _LINE_BREAKS if character in text) - text.count("\r\n")
     limits.check_count(breaks, limits.MAX_DUMP_LINES, "lines")
-    lines = [raw if len(raw) > MAX_LINE_CHARS else clean_line(raw).rstrip() for raw in text.splitlines()]
-    collector = _EntryCollector(_find_screen_edge(lines), is_bundle=any(map(is_section_rule, lines)))
-    for line_number, line in enumerate(lines, start=1):
-        collector.add_line(line_number, line)
+    lines = text.splitlines()
+    # Nearly all lines of a large dump are plain rows, which need no cleaning and no other test.
+    others = {
+        number: raw if len(raw) > MAX_LINE_CHARS else clean_line(raw).rstrip()
+        for number, raw in enumerate(lines, start=1)
+        if not _PLAIN_ROW_REGEX.fullmatch(raw)
+    }
+    is_bundle = any(map(is_section_rule, others.values()))
+    collector = _EntryCollector(_find_screen_edge(others.values()), is_bundle=is_bundle)
+    for number, raw in enumerate(lines, start=1):
+        if number in others:
+            collector.add_line(number, others[number])
+        else:
+            collector.add_hex_row(number, *raw.split(": "))
     entries = collector.entries
     _raise_if_truncated(entries)
     if not entries:
@@ -126,7 +137,7 @@ def parse_lspci_text(text: str) -> HostDump:
     )
 
 
-def _find_screen_edge(lines: Sequence[str]) -> int | None:
+def _find_screen_edge(lines: Iterable[str]) -> int | None:
     """Return the column at which the lines were cut without a mark; None if they were not."""
     flag_lines = [line.expandtabs() for line in lines if len(line) <= MAX_LINE_CHARS and _FLAG_REGEX.search(line)]
     width = max(map(len, flag_lines), default=0)
@@ -160,7 +171,9 @@ class _EntryCollector:
             self.entries.append(self.current)
             limits.check_count(len(self.entries), limits.MAX_DUMP_FUNCTIONS, "functions")
         elif (row := _HEX_ROW_REGEX.fullmatch(line)) and self._is_config_row(row):
-            self._add_hex_row(number, row)
+            if self.current is not None and not _HEX_BYTES_REGEX.fullmatch(row[3]):
+                raise DumpError(f"line {number}: {row[3][:60]!r} is not a row of at most 16 hex bytes")
+            self.add_hex_row(number, row[1], row[3])
         elif self.current is not None:
             self._add_decoded_line(self.current, number, line, is_cut=self._is_cut(clean))
         elif "lspci" in line:
@@ -168,9 +181,10 @@ class _EntryCollector:
         elif _REGISTER_LINE_REGEX.match(line) and not self.skipped:
             self.skipped[f"line {number}"] = "registers without the heading of their function"
 
-    def _add_hex_row(self, number: int, row: re.Match[str]) -> None:
+    def add_hex_row(self, number: int, offset: str, hex_bytes: str) -> None:
+        """Process a well-formed row. Raises DumpError."""
         if self.current is not None:
-            _append_hex_row(self.current, int(row[1], 16), row[3], number)
+            _append_hex_row(self.current, int(offset, 16), hex_bytes, number)
         elif self._expects_lspci:
             raise DumpError(f"line {number}: hex data without a preceding function header")
 
@@ -261,8 +275,6 @@ def _raise_if_truncated(entries: list[_FunctionEntry]) -> None:
 
 def _append_hex_row(entry: _FunctionEntry, offset: int, text: str, line_number: int) -> None:
     """Append one row of bytes, which must directly follow the previous row."""
-    if not _HEX_BYTES_REGEX.fullmatch(text):
-        raise DumpError(f"line {line_number}: {text[:60]!r} is not a row of at most 16 hex bytes")
     if offset != len(entry.config):
         gap = f"{entry.address} continues at {offset:#x} after {len(entry.config):#x} bytes"
         raise DumpError(f"line {line_number}: {gap}: lines are missing or duplicated")

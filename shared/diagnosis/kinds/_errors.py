@@ -1,6 +1,7 @@
 """Detectors for kinds of `findings.toml` that are found in AER and firmware error reports."""
 
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import pairwise, zip_longest
 from typing import Final
@@ -83,6 +84,8 @@ def _describe_directions(reports: Iterable[AerReport]) -> Iterator[str]:
 def detect_stale_error(view: LogView) -> Iterator[Evidence]:
     """Detect errors reported by a function other than the message's sender, which may be old."""
     messages = list(select_events(view.events, logged.ErrorMessage))
+    reports = list(select_events(view.events, logged.LoggedReport))
+    lines = [report.line for report in reports]
     for message, following in zip_longest(messages, messages[1:]):
         end = (
             message.line + _MAX_SERIES_LINES
@@ -90,8 +93,8 @@ def detect_stale_error(view: LogView) -> Iterator[Evidence]:
             else min(following.line, message.line + _MAX_SERIES_LINES)
         )
         sender = message.function.with_requester_id(message.source)
-        reports = select_events(view.events, logged.LoggedReport, after=message.line, severity=message.severity)
-        series = [report for report in reports if report.line < end]
+        between = reports[bisect_right(lines, message.line) : bisect_left(lines, end)]
+        series = [report for report in between if report.severity == message.severity]
         others = [report for report in series if not view.tree.are_related(sender, report.function)]
         if others and not message.is_multiple and any(report.function == sender for report in series):
             yield make_evidence(Certainty.POSSIBLE, *others, message)

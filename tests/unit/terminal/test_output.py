@@ -1,15 +1,25 @@
 """Terminal output: tables drop columns before they truncate text, and control codes are escaped."""
 
+import contextlib
 import os
 import sys
 from io import StringIO
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from rich.console import Console
 from rich.text import Text
 
 from holdfast.shared.terminal.output import print_line
-from holdfast.shared.terminal.rich_output import _EscapingConsole, print_styled, print_table, select_fitting_columns
+from holdfast.shared.terminal.rich_output import (
+    _EscapingConsole,
+    _make_wrapping_table,
+    get_console,
+    print_styled,
+    print_table,
+    select_fitting_columns,
+)
 
 CELLS = {
     "PORT": [Text("0000:00:02.0")],
@@ -63,3 +73,18 @@ def test_line_printed_without_rich_equals_what_rich_prints(monkeypatch, stream, 
         printer(("holdfast: ", "bold red"), HOSTILE, (" done", "dim"))
         outputs.append(sys.stdout.getvalue())
     assert outputs[0] == outputs[1]
+
+
+CELL_TEXTS = st.text("ab 漢\n", max_size=12).map(
+    lambda text: "\n".join(map(str.strip, text.split("\n"))).strip() or "-"
+)
+
+
+@given(st.lists(st.tuples(CELL_TEXTS, CELL_TEXTS, CELL_TEXTS), min_size=1, max_size=4), st.sampled_from("ABC"))
+def test_a_table_that_fits_looks_as_if_rich_had_laid_it_out(rows, right_aligned):
+    with contextlib.redirect_stdout(StringIO()) as ours:
+        print_table("ABC", rows, right_aligned=right_aligned)
+    cells = {name: list(map(Text, column)) for name, column in zip("ABC", zip(*rows, strict=True), strict=True)}
+    with contextlib.redirect_stdout(StringIO()) as theirs:
+        get_console().print(_make_wrapping_table(cells, right_aligned))
+    assert ours.getvalue() == theirs.getvalue()

@@ -115,15 +115,15 @@ def _select_benchmarks(names: Iterable[str]) -> tuple[Benchmark, ...]:
     return tuple(BENCHMARKS[name] for name in dict.fromkeys(names))
 
 
-def _read_saved_ratios(path: Path) -> dict[tuple[str, str], float]:
-    """Return the ratio of each measurement in a saved result file."""
+def _read_saved_ratios(path: Path) -> dict[tuple[str, str, str], float]:
+    """Return the ratio of each measurement in a saved result file. Ratios to different baselines do not compare."""
     name, text = read_input_file(path)
     try:
         results = msgspec.convert(parse_json(text), BenchmarkResults)
     except (msgspec.MsgspecError, LimitError) as error:
         raise UsageError(f"{name} is not output of `holdfast bench --json`: {error}") from error
     return {
-        (result.name, measurement.name): measurement.ratio
+        (result.name, measurement.name, measurement.baseline): measurement.ratio
         for result in results.benchmarks
         for measurement in result.measurements
     }
@@ -143,7 +143,7 @@ async def _run_trials(benchmarks: Sequence[Benchmark], runs: int, trials: dict[s
 def _print_results(
     results: Sequence[BenchmarkResult],
     benchmarks: Sequence[Benchmark],
-    previous_ratios: dict[tuple[str, str], float] | None,
+    previous_ratios: dict[tuple[str, str, str], float] | None,
 ) -> None:
     rows = []
     titles = {
@@ -151,7 +151,7 @@ def _print_results(
     }
     for result in results:
         for measurement in result.measurements:
-            previous = (previous_ratios or {}).get((result.name, measurement.name))
+            previous = (previous_ratios or {}).get((result.name, measurement.name, measurement.baseline))
             change = () if previous_ratios is None else ("-" if previous is None else f"{previous:.2f} x",)
             rows.append(
                 (

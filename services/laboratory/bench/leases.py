@@ -1,4 +1,4 @@
-"""Measure a lease, a recovery and a mask against their raw messages, synced writes and required delays."""
+"""Measure a lease, a recovery and a mask against their raw I/O and their required delays."""
 
 import asyncio
 import time
@@ -20,9 +20,14 @@ from .rig import LINK_TRAINING_S, MIN_RECOVERY_DURATION_S, BenchRig, port_addres
 RECOVERY_PORT_COUNT: Final = 4
 _PORT_ABOVE_SWITCH: Final = Address.parse("00:01.0")  # in the default topology; the switch has four slots
 # The I/O of each operation, counted in a simulation by the unit tests of this package.
-LEASE_IO_COUNTS: Final = OperationIoCounts(requests=3, synced_write_sizes=(6066, 720, 2772))
+LEASE_IO_COUNTS: Final = OperationIoCounts(requests=3, synced_write_sizes=(7530, 969, 3494), hardware_trips=53)
+# From the injection until the mask, until `resume`, and until all services are idle again. The last includes 32 events.
+MASK_IO_COUNTS: Final = OperationIoCounts(requests=4, notifications=1, synced_write_sizes=(2494,), hardware_trips=10)
 RECOVERY_IO_COUNTS: Final = OperationIoCounts(
-    requests=12, notifications=1, stream_records=6, synced_write_sizes=(2063, 514)
+    requests=12, notifications=1, stream_records=5, synced_write_sizes=(2494, 530), hardware_trips=44
+)
+WHOLE_RECOVERY_IO_COUNTS: Final = OperationIoCounts(
+    requests=17, notifications=1, stream_records=9 + 32, synced_write_sizes=(2494, 530, 3892, 1204), hardware_trips=60
 )
 _LEASES_PER_TRIAL: Final = 20
 _RECOVERIES_PER_TRIAL: Final = 5
@@ -30,8 +35,6 @@ _IDLE_MASK_SAMPLES: Final = 8
 _BASELINE_SAMPLE_COUNT: Final = 20
 # How long hotplug could block a recovery, as criticised in the linux-pci thread of 2018.
 _LINUX_2018_BLOCKING_S: Final = 2 * timing.LINK_ACTIVE_MAX_S + timing.LINK_TO_FIRST_CONFIG_S
-# The interrupt, the lease, and its snapshot.
-_MASK_IO_COUNTS: Final = OperationIoCounts(requests=1, notifications=1, synced_write_sizes=(2000,))
 _lease_counter = count()
 
 
@@ -65,15 +68,17 @@ async def measure_recovery(rig: BenchRig) -> Trial:
     """Measure single recoveries against their raw I/O."""
     samples = []
     baseline = []
+    baseline_cpu = []
     for number in range(_RECOVERIES_PER_TRIAL):
         samples.append(await rig.trigger_dpc_and_wait([port_address_by_index(number % RECOVERY_PORT_COUNT)]))
         baseline.append(await rig.baseline.time_io_counts(RECOVERY_IO_COUNTS))
+        baseline_cpu.append(await rig.measure_raw_cpu_time_s(WHOLE_RECOVERY_IO_COUNTS))
     totals_s = tuple(sample.resume_times[-1] for sample in samples)
     return Trial(
         (
             SamplesWithBaseline(tuple(sample - MIN_RECOVERY_DURATION_S for sample in totals_s), tuple(baseline)),
-            SamplesWithBaseline(totals_s, (MIN_RECOVERY_DURATION_S,)),
-            SamplesWithBaseline(tuple(sample.cpu_time_s for sample in samples), (await rig.idle_cpu_time_s(totals_s),)),
+            SamplesWithBaseline(totals_s, tuple(raw_s + MIN_RECOVERY_DURATION_S for raw_s in baseline)),
+            SamplesWithBaseline(tuple(sample.cpu_time_s for sample in samples), tuple(baseline_cpu)),
         ),
         timeline=samples[-1].timeline(),
     )
@@ -95,7 +100,7 @@ async def measure_mask_latency(rig: BenchRig) -> Trial:
         await _reseat_card(rig, training_s, ready_s)
         await asyncio.sleep(contained_after_s)
         samples.append(await rig.trigger_dpc_and_wait([port_address_by_index(0)]))
-    baseline = tuple([await rig.baseline.time_io_counts(_MASK_IO_COUNTS) for _ in range(_BASELINE_SAMPLE_COUNT)])
+    baseline = tuple([await rig.baseline.time_io_counts(MASK_IO_COUNTS) for _ in range(_BASELINE_SAMPLE_COUNT)])
     masked = tuple(sample.event_times(EventType.LEASE_MASKED)[0] for sample in samples)
     return Trial(
         (SamplesWithBaseline(masked, baseline), SamplesWithBaseline((max(masked),), (_LINUX_2018_BLOCKING_S,)))

@@ -5,6 +5,7 @@ size runs in a separate process, so that its memory can be measured.
 """
 
 import asyncio
+import gc
 import multiprocessing
 import random
 import resource
@@ -53,9 +54,11 @@ async def _measure_many_hosts(loop: SimulatedLoop, hosts: int) -> dict[str, floa
     for name in names:
         settings = Settings.from_env("bench", {"HOLDFAST_HOSTS": name, **BENCH_ENVIRONMENT})
         await SimulatedHost(loop, topology, server, settings, random.Random(name)).start()  # noqa: S311
+        gc.freeze()  # real hosts share no heap, so a collection for one does not visit the others
     sessions = [Session(MemoryBus(server), BusTarget("memory", name, _REQUEST_TIMEOUT_S)) for name in names]
     for session in sessions:
         await wait_until_registered(session)
+    gc.freeze()
     started = time.process_time()
     idle_s = max(_SINGLE_HOST_IDLE_S / hosts, _MIN_IDLE_S)
     await asyncio.sleep(idle_s)

@@ -1,6 +1,7 @@
 """The benchmark rig: a stack on one host with many identical ports, on which recoveries are timed."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from datetime import datetime
@@ -25,7 +26,7 @@ from holdfast.shared.protocol.events import Event, EventType, RecoveryVote
 from holdfast.shared.protocol.requests import DriverStep, Inject, Injection
 from holdfast.shared.runtime import wall_clock
 
-from .baseline.raw_io import RawIoBaseline, open_raw_io
+from .baseline.raw_io import OperationIoCounts, RawIoBaseline, open_raw_io
 
 LINK_TRAINING_S: Final = 0.02  # of each link, as set in the topology file
 # The minimum duration of a DPC recovery.
@@ -132,19 +133,21 @@ class BenchRig:
         await wait_until_registered(self.session)
         return RecoverySample(tuple(self._experiment.all_events[first:]), start_time, spent_s)
 
-    async def idle_cpu_time_s(self, recoveries_s: Sequence[float]) -> float:
-        """Return the mean CPU time of the idle stack (heartbeats and pings) over these recovery durations."""
-        before = self.cpu_time_s()
-        await asyncio.sleep(sum(recoveries_s) + len(recoveries_s) * _SETTLE_DELAY_S)
-        return (self.cpu_time_s() - before) / len(recoveries_s)
+    async def measure_raw_cpu_time_s(self, counts: OperationIoCounts) -> float:
+        """Return the CPU time that all processes, including this one, need for raw I/O."""
+        before = self.cpu_time_s() + _read_cpu_time_s(os.getpid(), self.baseline.responder_pid)
+        await self.baseline.time_io_counts(counts)
+        return self.cpu_time_s() + _read_cpu_time_s(os.getpid(), self.baseline.responder_pid) - before
 
     def cpu_time_s(self) -> float:
-        """Return the total CPU time of all processes from Linux's schedstat; 0 if that is unavailable."""
-        threads = (Path(f"/proc/{process.pid}/task").glob("*/schedstat") for process in self.stack.processes.values())
-        return (
-            sum(int(thread.read_text().split()[0]) for process_threads in threads for thread in process_threads)
-            / _NS_PER_S
-        )
+        """Return the total CPU time of the stack's processes."""
+        return _read_cpu_time_s(*(process.pid for process in self.stack.processes.values()))
+
+
+def _read_cpu_time_s(*pids: int) -> float:
+    """Return the total CPU time of processes from Linux's schedstat; 0 if that is unavailable."""
+    threads = (thread for pid in pids for thread in Path(f"/proc/{pid}/task").glob("*/schedstat"))
+    return sum(int(thread.read_text().split()[0]) for thread in threads) / _NS_PER_S
 
 
 @asynccontextmanager
@@ -155,6 +158,6 @@ async def start_rig(topology: str) -> AsyncIterator[BenchRig]:
         stack,
     ):
         assert isinstance(stack, SubprocessStack)
-        async with open_raw_io(stack.url, stack.state_dir) as baseline:
+        async with open_raw_io(stack.url, stack.state_dir, stack.machine_socket) as baseline:
             await wait_until_registered(experiment_run.session, within_s=_REGISTRATION_TIMEOUT_S)
             yield BenchRig(experiment_run, stack, baseline)

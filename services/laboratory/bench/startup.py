@@ -1,8 +1,6 @@
-"""Measure the startup time of commands and services against bare interpreters that import the same modules."""
+"""Measure `holdfast status` and the startup of services against bare interpreters."""
 
 import asyncio
-import os
-import sys
 import time
 from collections.abc import Awaitable
 from pathlib import Path
@@ -10,14 +8,21 @@ from typing import Final
 
 from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES, SubprocessStack
 from holdfast.shared.examples import DATA_DIRECTORY
-from holdfast.shared.processes.process import set_up_child_process
 
 from .benchmark import SamplesWithBaseline, Trial
+from .programs import time_python
 from .rig import BenchRig
 
 _TOPOLOGY_PATH: Final = DATA_DIRECTORY / "lab.toml"
 _MEASURED_SERVICE: Final = "hotplug"
-_MEASURED_COMMAND: Final = ("holdfast.services.console", "status")
+_STATUS_SAMPLES: Final = 5
+_ONE_REQUEST_SCRIPT: Final = """\
+import asyncio, os, click, nats
+async def ping():
+    async with await nats.connect(os.environ["HOLDFAST_NATS_URL"]) as client:
+        await client.request("$SRV.PING")
+asyncio.run(ping())
+"""
 _STOP_GRACE_S: Final = 10.0
 _IMPORT_ONLY_FLAG: Final = "--print-config"  # a service has imported everything by then, except:
 _LAZILY_IMPORTED_MODULES: Final = (
@@ -44,32 +49,33 @@ async def measure_startup(rig: BenchRig) -> Trial:
     """Measure the startup of a command, of one service, and of the whole stack."""
     environment = {"HOLDFAST_NATS_URL": rig.stack.url, "HOLDFAST_HOST": rig.session.host}
 
-    async def list_imports(module: str, argument: str) -> Path:
-        """Return a file that lists the modules that `module` imports."""
-        file = rig.stack.state_dir / f"{module}{argument}"
+    async def list_imports(module: str) -> Path:
+        """Return a file that lists the modules that a service imports."""
+        file = rig.stack.state_dir / module
         if not file.exists():
-            await _run_python("-c", _LIST_IMPORTS_SCRIPT, str(file), module, argument, **environment)
-            if argument == _IMPORT_ONLY_FLAG:
-                file.write_text("\n".join((file.read_text(), *_LAZILY_IMPORTED_MODULES)))
+            await time_python("-c", _LIST_IMPORTS_SCRIPT, str(file), module, _IMPORT_ONLY_FLAG, **environment)
+            file.write_text("\n".join((file.read_text(), *_LAZILY_IMPORTED_MODULES)))
         return file
 
     async def time_bare_imports(*files: Path) -> tuple[float]:
         """Time the import of the modules in these files, in one parallel interpreter for each file."""
         return (
             await _time_awaitable(
-                asyncio.gather(*(_run_python("-c", _IMPORT_LISTED_SCRIPT, str(file)) for file in files))
+                asyncio.gather(*(time_python("-c", _IMPORT_LISTED_SCRIPT, str(file)) for file in files))
             ),
         )
 
-    services = {
-        service: await list_imports(f"holdfast.services.{service}", _IMPORT_ONLY_FLAG) for service in SIMULATOR_SERVICES
-    }
-    command = await _time_awaitable(_run_python("-m", *_MEASURED_COMMAND, **environment))
+    services = {service: await list_imports(f"holdfast.services.{service}") for service in SIMULATOR_SERVICES}
+    status = []
+    one_request = []
+    for _ in range(_STATUS_SAMPLES):
+        status.append(await time_python("-m", "holdfast", "status", **environment))
+        one_request.append(await time_python("-c", _ONE_REQUEST_SCRIPT, **environment))
     await rig.stack.processes[_MEASURED_SERVICE].stop(_STOP_GRACE_S)
     service = await _time_awaitable(rig.stack.restart(_MEASURED_SERVICE))
     return Trial(
         (
-            SamplesWithBaseline((command,), await time_bare_imports(await list_imports(*_MEASURED_COMMAND))),
+            SamplesWithBaseline(tuple(status), tuple(one_request)),
             SamplesWithBaseline((service,), await time_bare_imports(services[_MEASURED_SERVICE])),
             SamplesWithBaseline((await _time_stack_startup(),), await time_bare_imports(*services.values())),
         )
@@ -80,19 +86,6 @@ async def _time_awaitable(work: Awaitable[object]) -> float:
     start_time = time.perf_counter()
     await work
     return time.perf_counter() - start_time
-
-
-async def _run_python(*arguments: str, **environment: str) -> None:
-    child = await asyncio.create_subprocess_exec(
-        sys.executable,
-        *arguments,
-        env={**os.environ, **environment},
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.DEVNULL,
-        preexec_fn=set_up_child_process,
-    )
-    await child.wait()
 
 
 async def _time_stack_startup() -> float:

@@ -9,11 +9,11 @@ from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.requests import Injection
 
 from .benchmark import SamplesWithBaseline, ScalingPoint, Trial
-from .rig import BenchRig, port_address_by_index
+from .leases import MASK_IO_COUNTS, WHOLE_RECOVERY_IO_COUNTS
+from .rig import MIN_RECOVERY_DURATION_S, BenchRig, port_address_by_index
 
 STORM_PORT_COUNTS: Final = (16, 64, 256)
 _REPORTED_STORM_SIZE: Final = 64
-_MASK_DEADLINE_S: Final = 0.1  # our removal grace; Linux 5.14 would start to remove devices by then
 _SINGLE_PORT_SAMPLES: Final = 8  # the median is used
 _FLOOD_ERROR_COUNT: Final = 20_000
 _FLOOD_DURATION_S: Final = 2.0
@@ -28,12 +28,14 @@ async def measure_storm(rig: BenchRig) -> Trial:
         await rig.trigger_dpc_and_wait([port_address_by_index(number)]) for number in range(_SINGLE_PORT_SAMPLES)
     ]
     single_s = median(sample.resume_times[-1] for sample in single_port)
-    single_cpu_s = sum(sample.cpu_time_s for sample in single_port) / _SINGLE_PORT_SAMPLES
+    single_cpu_s = median(sample.cpu_time_s for sample in single_port)
     storms = {
         size: await rig.trigger_dpc_and_wait([port_address_by_index(number) for number in range(size)])
         for size in STORM_PORT_COUNTS
     }
     measured = storms[_REPORTED_STORM_SIZE]
+    raw_masks_s = await rig.baseline.time_concurrently(MASK_IO_COUNTS, _REPORTED_STORM_SIZE)
+    raw_recoveries_s = await rig.baseline.time_concurrently(WHOLE_RECOVERY_IO_COUNTS, _REPORTED_STORM_SIZE)
     largest = max(STORM_PORT_COUNTS)
     curves = {
         "time until all ports resume": {size: sample.resume_times[-1] / single_s for size, sample in storms.items()},
@@ -41,8 +43,8 @@ async def measure_storm(rig: BenchRig) -> Trial:
     }
     return Trial(
         comparisons=(
-            SamplesWithBaseline((measured.resume_times[-1],), (single_s,)),
-            SamplesWithBaseline((measured.event_times(EventType.LEASE_MASKED)[-1],), (_MASK_DEADLINE_S,)),
+            SamplesWithBaseline((measured.resume_times[-1],), (MIN_RECOVERY_DURATION_S + raw_recoveries_s,)),
+            SamplesWithBaseline((measured.event_times(EventType.LEASE_MASKED)[-1],), (raw_masks_s,)),
             SamplesWithBaseline((storms[largest].cpu_time_s / largest,), (single_cpu_s,)),
         ),
         scaling=tuple(ScalingPoint(curve, *point) for curve, points in curves.items() for point in points.items()),

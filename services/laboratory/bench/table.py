@@ -6,6 +6,7 @@ from holdfast.shared.examples import DATA_DIRECTORY
 
 from .benchmark import Benchmark, BenchmarkTarget
 from .leases import RECOVERY_PORT_COUNT, measure_lease, measure_mask_latency, measure_recovery
+from .logs import measure_explain
 from .many_hosts import measure_many_hosts
 from .messages import measure_codec, measure_request_round_trip
 from .rig import make_bench_topology
@@ -13,6 +14,9 @@ from .startup import measure_startup
 from .storms import STORM_PORT_COUNTS, measure_flood, measure_storm
 
 _DEFAULT_TOPOLOGY: Final = (DATA_DIRECTORY / "lab.toml").read_text(encoding="utf-8")
+_RAW_IO_BASELINE: Final = "its raw I/O"
+_DELAYS_BASELINE: Final = "its raw I/O and the required delays"
+_LINE_LOOP_BASELINE: Final = "a Python loop with one regex"
 _ONE_HOST_BASELINE: Final = "a single host"
 _IMPORTS_BASELINE_LABEL: Final = "Python with the same imports"
 
@@ -22,7 +26,7 @@ _BENCHMARK_LIST: Final = (
         (
             BenchmarkTarget(
                 "the three commands",
-                "the same number of raw requests and synced writes",
+                _RAW_IO_BASELINE,
                 1.5,
                 display_title="open, renew and close a lease",
             ),
@@ -35,16 +39,14 @@ _BENCHMARK_LIST: Final = (
         (
             BenchmarkTarget(
                 "less the demanded waits",
-                "its raw messages, records and synced writes",
+                _RAW_IO_BASELINE,
                 2.0,
                 display_title="recovery without the required delays",
             ),
-            BenchmarkTarget(
-                "the whole", "the delays required by the specification", 1.1, display_title="whole recovery"
-            ),
+            BenchmarkTarget("the whole", _DELAYS_BASELINE, 1.1, display_title="whole recovery"),
             BenchmarkTarget(
                 "processor time, of all processes",
-                "the same processes when idle",
+                _RAW_IO_BASELINE,
                 5.0,
                 display_title="CPU time of all processes",
             ),
@@ -57,7 +59,7 @@ _BENCHMARK_LIST: Final = (
         (
             BenchmarkTarget(
                 "the slowest of a hundred",
-                "one raw notification, request and synced write",
+                _RAW_IO_BASELINE,
                 3.0,
                 percentile=99,
                 display_title="interrupt to mask, slowest of 100",
@@ -76,9 +78,14 @@ _BENCHMARK_LIST: Final = (
         "storm",
         (
             BenchmarkTarget(
-                "64 ports, until the last has resumed", "a single port", 4.0, display_title="64 ports, until all resume"
+                "64 ports, until the last has resumed",
+                _DELAYS_BASELINE,
+                2.0,
+                display_title="64 ports, until all resume",
             ),
-            BenchmarkTarget("the last mask of 64 ports", "100 ms", 1.0, display_title="64 ports, until all are masked"),
+            BenchmarkTarget(
+                "the last mask of 64 ports", _RAW_IO_BASELINE, 3.0, display_title="64 ports, until all are masked"
+            ),
             BenchmarkTarget(
                 "processor time of each of 256 ports",
                 "a single port",
@@ -127,12 +134,20 @@ _BENCHMARK_LIST: Final = (
     Benchmark(
         "start",
         (
-            BenchmarkTarget("holdfast status", _IMPORTS_BASELINE_LABEL, 2.0),
+            BenchmarkTarget("holdfast status", "importing nats and click, and one request", 2.4),
             BenchmarkTarget("a service", _IMPORTS_BASELINE_LABEL, 2.0, display_title="start of one service"),
             BenchmarkTarget("holdfast up", "Python with the same imports, for each process", 2.0),
         ),
         measure_startup,
         _DEFAULT_TOPOLOGY,
+    ),
+    Benchmark(
+        "explain",
+        (
+            BenchmarkTarget("100 MB of unrelated lines", _LINE_LOOP_BASELINE, 8.0),
+            BenchmarkTarget("100 MB of an AER flood", _LINE_LOOP_BASELINE, 12.0),
+        ),
+        measure_explain,
     ),
     Benchmark(
         "codec",

@@ -260,6 +260,11 @@ class SubprocessStack:
             "HOLDFAST_TLS": "on",
         }
 
+    @property
+    def machine_socket(self) -> Path:
+        """The socket on which the simulator serves its hardware."""
+        return self._scratch.path / "machine.sock"
+
     def _process_environment(self, service: str, name: str) -> dict[str, str]:
         inherited = {key: value for key, value in os.environ.items() if key not in _NOT_INHERITED_ENV}
         return {
@@ -269,7 +274,7 @@ class SubprocessStack:
             "HOLDFAST_HOSTS": self.host,
             **({"HOLDFAST_TOPOLOGY": str(self.topology.absolute())} if self.topology else _REAL_HARDWARE_ENV_OVERRIDES),
             "HOLDFAST_LEDGER": str(self.state_dir / LEDGER_FILE_NAME),
-            "HOLDFAST_MACHINE_SOCKET": str(self._scratch.path / "machine.sock"),
+            "HOLDFAST_MACHINE_SOCKET": str(self.machine_socket),
             "HOLDFAST_HEALTH": _ANY_HEALTH_ADDRESS,
             **self.credential_environment(service),
             **self.environment,

@@ -5,7 +5,12 @@ from typing import Final
 
 import pytest
 
-from holdfast.services.laboratory.bench.leases import LEASE_IO_COUNTS, RECOVERY_IO_COUNTS, open_renew_close_lease
+from holdfast.services.laboratory.bench.leases import (
+    LEASE_IO_COUNTS,
+    RECOVERY_IO_COUNTS,
+    WHOLE_RECOVERY_IO_COUNTS,
+    open_renew_close_lease,
+)
 from holdfast.services.laboratory.bench.rig import make_bench_topology, port_address_by_index
 from holdfast.services.laboratory.bench.table import BENCHMARKS
 from holdfast.services.laboratory.stack.experiment import ObservedStack
@@ -18,18 +23,18 @@ from tests.topologies import port as root_port
 
 from .effort import measure_effort
 
-MAX_MESSAGES: Final = 27  # requests, notifications and record accesses, plus up to two ownership heartbeats
+MAX_MESSAGES: Final = 28  # requests, notifications and record accesses, plus up to two ownership heartbeats
 MAX_SYNCS: Final = 4
-MAX_EVENTS: Final = 31
-MAX_TRIPS: Final = 59  # round trips to the hardware: the registers of one step, or a check that they may be read
+MAX_EVENTS: Final = 32
+MAX_TRIPS: Final = 60  # round trips to the hardware: the registers of one step, or a check that they may be read
 
 
 async def recover_one_port(experiment: ObservedStack) -> None:
-    """Trigger DPC on one port, and wait until hotplug has kept the device."""
+    """Trigger DPC on one port, and wait until hotplug has kept the device and unfrozen its channel."""
     await experiment.inject(Inject(what=Injection.DPC, target=port_address_by_index(0), reason="uncorrectable"))
     async with experiment.event_arrived:
         await experiment.event_arrived.wait_for(
-            lambda: any(event.what is EventType.DEVICE_KEPT for event in experiment.events)
+            lambda: sum(event.what is EventType.DEVICE_CHANNEL for event in experiment.events) == 2
         )
 
 
@@ -126,11 +131,10 @@ def test_recovery_baseline_matches_a_real_recovery() -> None:
         counts.requests + counts.notifications + counts.stream_records for counts in (effort, RECOVERY_IO_COUNTS)
     )
     assert abs(actual - baseline) <= 2, "beats of owners may fall into the time"
-    syncs_for_close = 2  # they come after the driver has resumed
-    assert (
-        len(measure_effort(BENCHMARKS["recovery"].topology, recover_one_port).synced)
-        == len(RECOVERY_IO_COUNTS.synced_write_sizes) + syncs_for_close
-    )
+    assert abs(effort.hardware_trips - RECOVERY_IO_COUNTS.hardware_trips) <= 2
+    whole = measure_effort(BENCHMARKS["recovery"].topology, recover_one_port)
+    assert len(whole.synced) == len(WHOLE_RECOVERY_IO_COUNTS.synced_write_sizes)
+    assert abs(whole.hardware_trips - WHOLE_RECOVERY_IO_COUNTS.hardware_trips) <= 2
 
 
 def test_lease_baseline_matches_a_real_lease() -> None:

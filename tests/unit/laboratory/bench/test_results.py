@@ -1,5 +1,7 @@
 """Summarising trials. The samples are fixed, and nothing is measured."""
 
+from pathlib import Path
+
 import pytest
 
 from holdfast.services.laboratory.bench.benchmark import (
@@ -61,3 +63,12 @@ def test_growth_is_the_median_of_the_runs_at_each_size() -> None:
     ]
     summary = summarise_trials(benchmark(BenchmarkTarget("figure", "floor", 3.0)), trials)
     assert summary.scaling == (ScalingPoint("time", 16, 3.0), ScalingPoint("time", 64, 9.0))
+
+
+def test_the_manual_lists_every_target_and_says_which_are_missed():
+    page = (Path(__file__).parents[4] / "docs/design/results.md").read_text()
+    rows = {tuple(cells[:2]): cells for line in page.splitlines() if (cells := line.strip("| ").split(" | "))}
+    for benchmark in BENCHMARKS.values():
+        for target in benchmark.targets:
+            *_, ratio, stated = rows[f"`{benchmark.name}`", target.display_title or target.name]
+            assert stated == f"{target.max_ratio:g}" + ", **missed**" * (float(ratio) > target.max_ratio)

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Hashable, Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
 from holdfast.shared.kernel_log import KernelLog, LogEvent, logged, select_events, strip_prefix
 from holdfast.shared.kernel_log.logged import deduplication_key
@@ -15,13 +15,16 @@ from ._tree import ENUMERATION_EVENT_TYPES, InferredHierarchy
 
 _NUMBER_REGEX: Final = re.compile(r"0x[0-9a-f]+|\d+")
 
+_Device: TypeAlias = Address | str
+
 
 def list_devices(log: KernelLog, tree: InferredHierarchy) -> tuple[LogDevice, ...]:
     """Return the devices that the log has messages about, each port before its subtree."""
     by_name = {}
-    for device_ref, bursts in _collect_bursts(log, tree).items():
+    bursts_by_device, last_events = _collect_bursts(log, tree)
+    for device_ref, bursts in bursts_by_device.items():
         above = tree.port_above(device_ref) if isinstance(device_ref, Address) else None
-        driver = tree.drivers.get(device_ref, "") if isinstance(device_ref, Address) else ""
+        driver = tree.prefix_at(device_ref, last_events[device_ref]) if isinstance(device_ref, Address) else ""
         by_name[str(device_ref)] = LogDevice(
             str(device_ref), driver, None if above is None else str(above), tuple(bursts.values())
         )
@@ -41,9 +44,12 @@ def _order_ports_first(by_name: dict[str, LogDevice]) -> Iterator[LogDevice]:
     return below(None)
 
 
-def _collect_bursts(log: KernelLog, tree: InferredHierarchy) -> dict[Address | str, dict[str, MessageBurst]]:
-    """Return the messages of each device. Messages that differ only in their numbers form one burst."""
-    by_device: dict[Address | str, dict[str, MessageBurst]] = {}
+def _collect_bursts(
+    log: KernelLog, tree: InferredHierarchy
+) -> tuple[dict[_Device, dict[str, MessageBurst]], dict[_Device, LogEvent]]:
+    """Return the messages of each device, and its last one. Those that differ only in their numbers form one burst."""
+    last_events: dict[_Device, LogEvent] = {}
+    by_device: dict[_Device, dict[str, MessageBurst]] = {}
     burst_by_gist: dict[Hashable, MessageBurst] = {}
     reported = any(select_events(log.events, logged.LoggedReport))
     for event in log.events:
@@ -54,6 +60,7 @@ def _collect_bursts(log: KernelLog, tree: InferredHierarchy) -> dict[Address | s
         is_shown_by_reports = reported and isinstance(event, logged.ErrorMessage)
         if is_unrelated or is_shown_by_reports:
             continue
+        last_events[device_ref] = event
         message = _format_message(log, event)
         line = log.file_line_number(event.line)
         bursts = by_device.setdefault(device_ref, {})
@@ -66,7 +73,7 @@ def _collect_bursts(log: KernelLog, tree: InferredHierarchy) -> dict[Address | s
     for flood in log.floods:
         if (burst := burst_by_gist.get(deduplication_key(flood.last_event))) is not None:
             _extend_burst(burst, flood.last_event, log.file_line_number(flood.last_event.line), flood.dropped_count)
-    return by_device
+    return by_device, last_events
 
 
 def _extend_burst(burst: MessageBurst, event: LogEvent, line: int, times: int) -> None:

@@ -26,6 +26,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import DriverStep
 
 from ._eeh import EehTracker
+from ._enumerations import Enumerated, compare_enumerations
 from ._history import Histories, Observation, Outage, Recovery
 from ._log_view import AerReport
 from ._recovery_results import choose_signals
@@ -111,6 +112,8 @@ class _HistoryFolder:
         self._resets = ResetTracker(tree)
         self._dropped_count_by_key = {deduplication_key(flood.last_event): flood.dropped_count for flood in log.floods}
         self._occupied_ports: set[Address] = set()  # ports whose slot reported a card
+        self._enumeration_by_function: dict[Address, logged.FunctionFound] = {}
+        self._displaced_functions: set[Address] = set()  # later lines at their address are about another kind of device
         self._retrained_ports: set[Address] = set()
         self._button_press_by_port: dict[Address, LogEvent] = {}
         self._last_trouble: tuple[LogEvent, list[DeviceRef]] | None = None
@@ -145,7 +148,7 @@ class _HistoryFolder:
     def _on_status_event(self, event: LogEvent, device: DeviceRef) -> None:
         match event:
             case logged.FunctionFound():
-                self._signal_with_port(device, Observation(Signal.ENUMERATED, event))
+                self._on_enumeration(event)
             case logged.Retraining():
                 self._on_retraining(event)
             case logged.Resetting():
@@ -160,9 +163,33 @@ class _HistoryFolder:
             case logged.HungTask() if "pciehp" in event.task:
                 self._on_blocked_kernel(Observation(Signal.BLOCKED, event, "the pciehp thread is blocked"))
 
+    def _on_enumeration(self, event: logged.FunctionFound) -> None:
+        function = event.function
+        outage = self.histories.find_open_outage(function)
+        found = Enumerated.SAME
+        if outage is not None:
+            first = outage.naming_event
+            driver = driver_family(self._tree.driver_of(function, first) or getattr(first, "driver", None) or "")
+            driver = "" if driver in PCI_CORE_PREFIXES else driver
+            found = compare_enumerations(event, self._enumeration_by_function.get(function), driver)
+        self._displaced_functions.discard(function)
+        if found is Enumerated.SAME:
+            self._enumeration_by_function[function] = event
+            self._signal_with_port(function, Observation(Signal.ENUMERATED, event))
+        elif found is Enumerated.NOTHING_REAL:
+            text = f"enumerated as {event.ids} with class {event.class_code}"
+            self._signal_devices([function], Observation(Signal.FAILURE, event, text))
+        else:
+            self._signal_devices([function], Observation(Signal.OTHER_DEVICE, event))
+            if port := self._tree.port_above(function):
+                self._signal_devices([port], Observation(Signal.ENUMERATED, event))
+            if found is Enumerated.OTHER_KIND:
+                self._displaced_functions.add(function)
+
     # --- Delivery ---
 
     def _signal_devices(self, devices: list[DeviceRef], observation: Observation) -> list[Outage]:
+        devices = [device for device in devices if device not in self._displaced_functions]
         outages = [outage for device in devices if (outage := self.histories.apply(device, observation)) is not None]
         if observation.signal is not Signal.CARRIER and any(
             outage.state is not FunctionState.RECOVERED for outage in outages
@@ -464,6 +491,11 @@ class _HistoryFolder:
         elif "slot_without_device" in event.kinds and event.function is not None:
             self._signal_subtree(event.function, observation)
             self._signal_devices(self._list_instances(event.function), observation)
+        elif "bus_numbers_lost" in event.kinds and event.function is not None:
+            # A recovery further up has not restored this port, whatever it has reported.
+            recovered = self.histories.latest_outage_by_device
+            above = (port for port in self._tree.path_to_root(event.function) if port in recovered)
+            self._signal_subtree([event.function, *above][-1], observation)
         elif "link_does_not_train" in event.kinds and event.function is not None:
             self._on_no_link(event.function, event)
         else:

@@ -2,12 +2,13 @@
 
 from typing import Final, NamedTuple
 
-from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelDecision, KernelOutcome, logged
+from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelDecision, KernelOutcome, LogEvent, logged
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 
 from ._history import Histories, Observation, Outage, Recovery
 from ._log_view import format_time_span
+from ._probes import PASSTHROUGH_DRIVERS
 from ._states import FunctionState, Signal
 from ._tree import DeviceRef, InferredHierarchy
 from ._triggers import is_fpga_load
@@ -23,6 +24,7 @@ _OPEN_END_TEXT_BY_SIGNAL: Final = {
     Signal.LINK_UP: "card and link are back, but no line shows that it works",
     Signal.CARRIER: "its network link came up, but no line shows that it works",
     Signal.UNRECOGNISED: "state unknown",
+    Signal.OTHER_DEVICE: "not back: another device has its address",
 }
 _RETURN_TEXT_BY_SIGNAL: Final = {
     Signal.ENUMERATED: "re-enumerated",
@@ -46,12 +48,15 @@ class Headline(NamedTuple):
         return f"{self.label}: {text}" if self.label else text
 
 
-def label_device(device: DeviceRef, line: int, histories: Histories, tree: InferredHierarchy) -> str:
-    """Return a device's address with its name at a line, else its driver or its slot."""
+def label_device(device: DeviceRef, line: int, event: LogEvent, histories: Histories, tree: InferredHierarchy) -> str:
+    """Return a device's address with its name at a line, else its driver at an event, or its slot."""
     if not isinstance(device, Address):
         return device or ""
     names = [name for first_line, name in histories.instance_names_by_device.get(device, ()) if first_line <= line]
-    driver = tree.drivers.get(device, "")
+    driver = tree.prefix_at(device, event)
+    if driver in PASSTHROUGH_DRIVERS or driver not in {*_NON_DRIVER_PREFIXES, tree.drivers.get(device)}:
+        # The names may be from an earlier driver.
+        names = [name for name in names if name.startswith(driver)]
     slot = histories.slot_name_by_port.get(device) or histories.slot_name_by_port.get(tree.port_above(device))
     if names or (driver and driver not in _NON_DRIVER_PREFIXES):
         return f"{device} ({names[-1] if names else driver})"
@@ -63,7 +68,7 @@ def label_device(device: DeviceRef, line: int, histories: Histories, tree: Infer
 def describe_outage(outage: Outage, histories: Histories, tree: InferredHierarchy, *, is_last_boot: bool) -> Headline:
     """Return the sentence for an outage. `is_last_boot`: the log has no later boot of its host."""
     removal = outage.find_last(Signal.REMOVAL)
-    label = label_device(outage.device, (removal or outage.steps[-1]).event.line, histories, tree)
+    label = label_device(outage.device, (removal or outage.steps[-1]).event.line, outage.naming_event, histories, tree)
     if outage.final_state is FunctionState.DEGRADED and outage.slow_link_observation is not None:
         events = outage.slow_link_observation.text
     else:
@@ -210,7 +215,7 @@ def _describe_state(outage: Outage, histories: Histories, *, is_last_boot: bool)
         case FunctionState.FAILED:
             return _OPEN_END_TEXT_BY_SIGNAL.get(last.signal, f"not working at {end}")
         case FunctionState.REMOVED:
-            return f"not back by {end}"
+            return _OPEN_END_TEXT_BY_SIGNAL.get(last.signal, f"not back by {end}")
         case FunctionState.DEGRADED:
             return "works, but degraded" if outage.find_last(Signal.WORKS) else "degraded, no failure logged"
         case FunctionState.UNKNOWN if outage.awaits_reset:

@@ -77,6 +77,14 @@ class Outage(msgspec.Struct, eq=False):
         return next((step for step in self.steps if step.signal in signals), None)
 
     @property
+    def naming_event(self) -> LogEvent:
+        """The event at which the function had the driver that the outage has affected."""
+        troubles = [trouble.event for trouble in self.troubles or self.steps]
+        own = [event for event in troubles if getattr(event, "function", None) == self.device]
+        removal = self.find_first(Signal.REMOVAL)
+        return removal.event if removal is not None else (own or troubles)[0]
+
+    @property
     def is_only_of_recoveries(self) -> bool:
         """Whether no line shows a fault of the function apart from errors and their recoveries."""
         return all(trouble.signal in _RECOVERY_SIGNALS for trouble in self.troubles)
@@ -101,7 +109,7 @@ class Outage(msgspec.Struct, eq=False):
         return self.state is FunctionState.REMOVED or (
             self.state is FunctionState.UNKNOWN
             and self.find_last(Signal.REMOVAL) is not None
-            and self.steps[-1].signal in {Signal.PRESENT, Signal.LINK_UP}
+            and self.steps[-1].signal in {Signal.PRESENT, Signal.LINK_UP, Signal.OTHER_DEVICE}
         )
 
     @property

@@ -33,7 +33,7 @@ def choose_signals(
         return dict.fromkeys(devices, Signal.RECOVERY_SKIPPED)
     unaware = {step.function: step.driver for step in logged.select_events(recovery.events, logged.NoCallback)}
     drivers = {
-        device: tree.driver_of(device) if isinstance(device, Address) else tree.name_driver_family(device)
+        device: tree.driver_of(device, end) if isinstance(device, Address) else tree.name_driver_family(device)
         for device in devices
         if not tree.is_bridge(device)
     }

@@ -35,6 +35,7 @@ class Signal(StrEnum):
     CARRIER = "carrier"  # a NIC's own link is up
     NO_LINK = "no_link"  # in a slot that may be empty
     ENUMERATED = "enumerated"
+    OTHER_DEVICE = "other_device"  # was enumerated at its address
     REBOUND = "rebound"  # a driver has claimed it, so an earlier unbind has finished
     RESTARTING = "restarting"  # its driver's slot_reset callback
     WORKS = "works"  # a line that a driver logs only for a working device
@@ -78,6 +79,7 @@ NEXT_STATE_BY_STATE_AND_SIGNAL: Final[Mapping[FunctionState, Mapping[Signal, Fun
         **_STATE_AFTER_RETURN_SIGNAL,
         **_STATE_AFTER_INSERTION_SIGNAL,
         Signal.CARRIER: FunctionState.UNKNOWN,
+        Signal.OTHER_DEVICE: FunctionState.UNKNOWN,
         Signal.PROBE_DECLINED: FunctionState.FAILED,
         Signal.RECOVERY_HARMLESS: FunctionState.RECOVERED,
         Signal.RECOVERY_SUCCEEDED: FunctionState.RECOVERED,
@@ -85,6 +87,7 @@ NEXT_STATE_BY_STATE_AND_SIGNAL: Final[Mapping[FunctionState, Mapping[Signal, Fun
     FunctionState.FAILED: {
         **_STATE_AFTER_RETURN_SIGNAL,
         Signal.CARRIER: FunctionState.FAILED,
+        Signal.OTHER_DEVICE: FunctionState.FAILED,
         Signal.RESTARTING: FunctionState.UNKNOWN,
         Signal.FAILURE: FunctionState.FAILED,
         Signal.REMOVAL: FunctionState.REMOVED,
@@ -95,6 +98,7 @@ NEXT_STATE_BY_STATE_AND_SIGNAL: Final[Mapping[FunctionState, Mapping[Signal, Fun
         **_STATE_AFTER_RETURN_SIGNAL,
         **_STATE_AFTER_INSERTION_SIGNAL,
         Signal.FAILURE: FunctionState.REMOVED,
+        Signal.OTHER_DEVICE: FunctionState.REMOVED,
         Signal.BLOCKED: FunctionState.HUNG,
         Signal.CRASH: FunctionState.HUNG,
     },

@@ -9,6 +9,7 @@ import re
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import Final, TypeAlias
 
 from holdfast.shared.kernel_log import (
@@ -29,6 +30,7 @@ _SYMPTOM_EVENT_TYPES: Final = (
     logged.NoCallback, logged.Unreachable, logged.ClassifiedLine, logged.CallbackEvent, logged.Resetting,
     logged.LoggedReport,
 )  # fmt: skip
+_REPORT_TYPES: Final = (logged.LoggedReport, logged.NoCallback)  # their prefix is `pci` if no driver is bound
 _MAX_ADJACENT_GAP_S: Final = 4.0  # a reset or a driver may notice a lost link this long before pciehp logs it
 _MAX_ADJACENT_GAP_LINES: Final = 2
 _LINK_LOSS_OUTCOMES: Final = logged.CARD_LOST_OUTCOMES | {KernelOutcome.NO_LINK}
@@ -57,6 +59,7 @@ class InferredHierarchy:
         for function, driver in log.mentions:
             if self.drivers.get(function, "pci") in PCI_CORE_PREFIXES:
                 self.drivers[function] = driver
+        self._log = log
         self._mentions = frozenset(log.mentions)
         self.ports = {function for function, driver in log.mentions if driver in _PORT_DRIVERS}
         self._slots = {event.function for event in select_events(log.events, KernelDecision, slot=bool)}
@@ -152,9 +155,24 @@ class InferredHierarchy:
             return announcements[max(0, earlier_count - 1)].function
         return self._inferred_function_by_instance.get(instance)
 
-    def driver_of(self, function: Address) -> str:
-        """Return the driver of an endpoint; empty if the log does not name it."""
-        driver = self.drivers.get(function, "")
+    def prefix_at(self, function: Address, event: LogEvent) -> str:
+        """Return the driver that a function had at an event, as `drivers` names it.
+
+        A driver may be bound long before its first line, so the first one also stands for the time before.
+        """
+        changes = self._log.boots[event.boot].drivers.get(function, ())
+        if (
+            changes
+            and isinstance(event, _REPORT_TYPES)
+            and f" pci {function}:" in f" {self._log.source_line(event.line)}"
+        ):
+            return "pci"
+        earlier_count = bisect_right(changes, event.line, key=itemgetter(0))
+        return changes[max(0, earlier_count - 1)][1] if changes else self.drivers.get(function, "")
+
+    def driver_of(self, function: Address, event: LogEvent | None = None) -> str:
+        """Return the driver of an endpoint at an event, or else its first. Empty if the log does not name it."""
+        driver = self.drivers.get(function, "") if event is None else self.prefix_at(function, event)
         if driver in {"", *PCI_CORE_PREFIXES}:
             return _driver_of_instance(self._instance_by_function.get(function, ""))
         return driver

@@ -7,6 +7,8 @@ import msgspec
 
 from holdfast.shared.pcie import Address
 
+from ._log_line import PCI_CORE_PREFIXES
+
 _HOST_REGEX: Final = re.compile(r"\d\d:\d\d:\d\d\S* (?P<host>[A-Za-z][\w.-]*) kernel(?:\[\d+\])?:")
 # pdsh and clush. A name without a digit may be a driver's, unless an uptime follows.
 _PARALLEL_SHELL_REGEX: Final = re.compile(
@@ -25,6 +27,7 @@ _ENOUGH_KERNEL_LINES: Final = 10
 _MAX_LINES_PER_KERNEL_LINE: Final = 40  # a journal record has up to this many fields
 _MAX_REORDERING_S: Final = 30.0  # consoles and pasted excerpts reorder lines by less than this
 _MIN_RESTART_STEP_S: Final = 3.0
+_MAX_DRIVER_CHANGES: Final = 1000  # of one function, at each end of a boot
 
 
 class Boot(msgspec.Struct):
@@ -38,7 +41,20 @@ class Boot(msgspec.Struct):
     uptime: float = 0.0  # of its latest line
     last_line: int = 0  # the last one that is not blank
     last_timestamp: float | None = None
-    mentions: dict[tuple[Address, str], None] = {}
+    # Each function with each prefix of its lines. False: the function has had another driver since.
+    mentions: dict[tuple[Address, str], bool] = {}
+    drivers: dict[Address, list[tuple[int, str]]] = {}  # of each function, with the first line of each
+
+    def add_mention(self, function: Address, driver: str, line: int, body: str) -> None:
+        """Record a prefix. Only at the start of a line is it certain to name the driver that is bound."""
+        self.mentions[function, driver] = True
+        if driver in PCI_CORE_PREFIXES or not body.startswith(f"{driver} {function}"):
+            return
+        changes = self.drivers.setdefault(function, [])
+        if changes:
+            self.mentions[function, changes[-1][1]] = False
+        changes.append((line, driver))
+        del changes[_MAX_DRIVER_CHANGES:-_MAX_DRIVER_CHANGES]
 
     @property
     def has_kernel_format(self) -> bool:

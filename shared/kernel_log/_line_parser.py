@@ -15,7 +15,7 @@ import msgspec
 from holdfast.shared.pcie import Address
 
 from ._interfaces import InterfaceDeclaration, parse_declaration
-from ._log_line import ADDRESS_CLUES, LogLine, TruncatedLineError, split_prefix
+from ._log_line import ADDRESS_CLUES, PROGRAM_TAG_REGEX, LogLine, TruncatedLineError, split_prefix
 from ._patterns import list_message_clues, match_event, match_shortened_event
 from ._plain_line import UNUSUAL_BODY_CLUES
 from ._prefilter import Clue, Prefilter
@@ -130,6 +130,8 @@ def parse_unfiltered(body: str, classifier: LineClassifier | None, *, is_plain: 
 
 
 def _match_patterns(body: str, classifier: LineClassifier | None) -> ParsedLine:
+    if PROGRAM_TAG_REGEX.match(body):
+        return ParsedLine(has_prefix=True)
     line = event = remark = None
     try:
         line = split_prefix(body)

@@ -34,6 +34,8 @@ _MINUTE_STAMP_REGEX: Final = re.compile(
     r"^\[\w+? ?(?P<day>\d{1,2}) (?P<hours>\d\d):(?P<minutes>\d\d)(?P<seconds>)(?P<year>)\] *"
 )
 _SYSLOG_TAG_REGEX: Final = re.compile(r"^(?:\S+ )?kernel(?:\[\d+\])?(?::| - -(?: -)?) *")
+# The syslog tag of a program, perhaps after the host's name. Without the process ID it could be a driver's prefix.
+PROGRAM_TAG_REGEX: Final = re.compile(r"(?:[\w.-]+ )?(?!kernel\[)[\w./@()-]+\[\d+\]: ")
 _LEADING_NOISE_REGEX: Final = re.compile(
     rf"^(?!{ADDRESS_REGEX})(?:[\s>|+*#`-]+|<\d+>(?:\d )?|\d+(?:[:.)|-] ?|\s+)(?=\D)|[\w./-]+\.\w+[:-](?:\d+[:-])?(?=\D)"
     r"|KERN_[A-Z]+\s+|[a-z]+ *:[a-z]+ *: )+"
@@ -161,3 +163,9 @@ def split_prefix(body: str) -> LogLine | None:
             driver = match["driver"] or re.sub(r"(?:_?[a-z]+)?\d+$", "", instance) or instance
             return LogLine(driver, None, instance, match["message"])
     return None
+
+
+def has_program_tag(raw: str, body: str, host: str) -> bool:
+    """Return whether a line has a tag other than `kernel` after the name of the host whose kernel is logging."""
+    name, _, rest = body.partition(" ")
+    return name == host and rest.partition(" ")[0].endswith(":") and f"{host} kernel" not in raw

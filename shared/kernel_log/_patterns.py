@@ -154,7 +154,9 @@ _FORWARDED_STATUS_REGEX: Final = (
     r"(?:AER: )?aer_(?P<is_checked>uncor_)?status: 0x(?P<status>[0-9a-f]{8}), "
     r"aer_(?:uncor_)?mask: 0x(?P<mask>[0-9a-f]{8})"
 )
-_FUNCTION_FOUND_REGEX: Final = r"\[[0-9a-f]{4}:[0-9a-f]{4}\] type [0-9a-f]{2} class 0x[0-9a-f]{6}.*"
+_FUNCTION_FOUND_REGEX: Final = (
+    r"\[(?P<ids>[0-9a-f]{4}:[0-9a-f]{4})\] type [0-9a-f]{2} class 0x(?P<class_code>[0-9a-f]{6}).*"
+)
 _MLX5_ERROR_DETECTED_REGEX: Final = (
     r".*mlx5_pci_err_detected.*(?:Enter, pci channel state = \d|(?P<left>Exit), result = (?P<vote>\d),.*)"
 )
@@ -250,7 +252,9 @@ _MESSAGE_PATTERNS: Final = (
     MessagePattern("Power fault on", r"Power fault on slot (?P<slot>\S+)", logged.PowerFault),
     MessagePattern("Button pressed on", r"Button pressed on Slot\((?P<slot>[^)]*)\)", logged.ButtonPressed),
     MessagePattern("Attention button p", _SLOT_REGEX + "Attention button pressed", logged.ButtonPressed),
-    MessagePattern("Button press: ", _SLOT_REGEX + "Button press: .+", logged.ButtonPressed),
+    MessagePattern(
+        "Button press: ", _SLOT_REGEX + "Button press: (?:will power (?P<power>on|off))?.+", logged.ButtonPressed
+    ),
     MessagePattern("present on Slot", r"(?P<what>Card (?:not )?present) on Slot ?\((?P<slot>[^)]*)\)", KernelDecision),
     MessagePattern("Slot(", _SLOT_REGEX + "(?P<what>.+)", KernelDecision, marker_is_ambiguous=True),
     MessagePattern("slot(", _SLOT_REGEX + "(?P<what>.+)", KernelDecision, marker_is_ambiguous=True),

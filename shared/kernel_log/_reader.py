@@ -26,7 +26,7 @@ from ._interfaces import InterfaceTracker
 from ._levels import LevelTracker
 from ._line_parser import REJECTED_PLAIN_LINE, LineClassifier, LineParser, ParsedLine, has_prefix
 from ._log import KernelLog
-from ._log_line import TimestampedLine, TruncatedLineError, split_prefix, split_timestamp
+from ._log_line import TimestampedLine, TruncatedLineError, has_program_tag, split_prefix, split_timestamp
 from ._order import order_oldest_first
 from ._plain_line import split_plain_line
 from ._report import ReportPart
@@ -261,10 +261,13 @@ class _LogReader:
             self._headless_lines.append(logged.BrokenLine(number, HEADLESS_LINE_REASON))
 
     def _record_line(self, line: _PlacedLine, boot: Boot) -> None:
+        if boot.host and has_program_tag(line.raw, line.body, boot.host):
+            return
         parsed = line.parsed
         boot.has_pci_lines |= parsed.is_about_pci
-        if parsed.mention is not None and parsed.mention not in boot.mentions:
-            self._mentions[parsed.mention] = boot.mentions[parsed.mention] = None
+        if parsed.mention is not None and not boot.mentions.get(parsed.mention):
+            self._mentions[parsed.mention] = None
+            boot.add_mention(*parsed.mention, line.number, line.body)
         if parsed.interface is not None:
             self._interfaces.declare(boot.index, parsed.interface)
         self._store_events(line)

@@ -22,6 +22,9 @@ _MESSAGE_START_REGEX: Final = re.compile(
 )
 _MICROSECONDS_PER_S: Final = 1e6
 _JSON_MESSAGE_KEYS: Final = ("MESSAGE", "msg", "message", "log", "line")
+_TRANSPORT_KEY: Final = "_TRANSPORT"
+_KERNEL_TRANSPORT: Final = "kernel"
+_PROGRAM_TAG: Final = "program[0]: "  # marks a record of the journal that is not from the kernel
 _RECORD_FIELD_REGEX: Final = re.compile(r'^\s*(?:[{\[]\s*)*"?(?P<key>\w+)"?\s*[:=]\s*(?P<value>.*?),?\s*$')
 _TICKS_PER_S_BY_KEY: Final = {
     "__MONOTONIC_TIMESTAMP": _MICROSECONDS_PER_S,
@@ -52,6 +55,7 @@ class LineUnwrapper:
 
     def __init__(self) -> None:
         self._timestamp: float | None = None  # from an earlier line of the record
+        self._tag = ""  # likewise
 
     def unwrap(self, raw: str) -> str | None:
         """Return the kernel log line in a clean line, or None for a line that holds only a record's metadata."""
@@ -73,10 +77,12 @@ class LineUnwrapper:
         if key in _TICKS_PER_S_BY_KEY:
             self._timestamp = _parse_seconds(value, _TICKS_PER_S_BY_KEY[key])
             return None
+        if key in {"__CURSOR", _TRANSPORT_KEY}:  # the former begins a record
+            self._tag = _PROGRAM_TAG if key == _TRANSPORT_KEY and value.strip('"') != _KERNEL_TRANSPORT else ""
         if key not in {"MESSAGE", "msg"}:
             return None if key.startswith("_") else text
         message = _decode_json_string(value) if value.startswith('"') else value
-        return _prepend_timestamp(self._timestamp, clean_line(message))
+        return _prepend_timestamp(self._timestamp, self._tag + clean_line(message))
 
 
 def _unwrap_json_record(text: str) -> str:
@@ -86,16 +92,18 @@ def _unwrap_json_record(text: str) -> str:
     except msgspec.DecodeError:
         return text
     message = next((record[key] for key in _JSON_MESSAGE_KEYS if isinstance(record.get(key), str | list)), None)
-    if message is None:
+    if not isinstance(message, str | list):
         return text
     if isinstance(message, list):  # the journal's form for text with a tab or a colour code
         try:
             message = bytes(message).decode(errors="replace")
         except (TypeError, ValueError):
             return text
+    if record.get(_TRANSPORT_KEY, _KERNEL_TRANSPORT) != _KERNEL_TRANSPORT:
+        message = _PROGRAM_TAG + message
     clock = next((key for key in _TICKS_PER_S_BY_KEY if key in record), None)
     timestamp = None if clock is None else _parse_seconds(str(record[clock]), _TICKS_PER_S_BY_KEY[clock])
-    return _prepend_timestamp(timestamp, str(message).rstrip())
+    return _prepend_timestamp(timestamp, message.rstrip())
 
 
 def _unwrap_csv_row(text: str) -> str:

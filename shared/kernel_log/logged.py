@@ -21,7 +21,7 @@ from holdfast.shared.protocol.requests import DriverStep, Vote
 
 _MAX_UNSTABLE_UPTIME_S: Final = 1.0  # a link that drops this soon after training is unstable
 _FLOOD_FIELDS: Final = (
-    "function", "instance", "status", "what", "kinds", "severity", "driver", "level", "is_pcie_evidence",
+    "function", "instance", "status", "what", "kinds", "severity", "driver", "level", "is_pcie_evidence", "class_code",
 )  # fmt: skip
 
 
@@ -309,9 +309,10 @@ class PowerFault(FunctionEvent, frozen=True):
 
 
 class ButtonPressed(FunctionEvent, frozen=True):
-    """The attention button of the slot below a port was pressed."""
+    """The attention button of the slot below a port was pressed. `power`: `on` or `off`, if the line says which."""
 
     slot: str
+    power: str = ""
 
 
 class Unreachable(LogEvent, frozen=True):
@@ -381,7 +382,10 @@ class KernelDecision(FunctionEvent, frozen=True):
 
 
 class FunctionFound(FunctionEvent, frozen=True):
-    """The kernel enumerated a function and printed its identity."""
+    """The kernel enumerated a function and printed its identity, in hex: `vendor:device` and the class."""
+
+    ids: str = ""
+    class_code: str = ""
 
 
 class BusRange(FunctionEvent, frozen=True):

@@ -43,7 +43,7 @@ from .topology import TopologyConflictError
 
 _DEFAULT_TIMEOUT_S: Final = 180.0
 _DEMO_LOG_FILE_NAME: Final = "03.txt"
-_NOT_REPLAYABLE_REASON: Final = "it contains no uncorrectable error and no hotplug event"
+_NOT_REPLAYABLE_REASON: Final = "it contains no uncorrectable error and no hotplug event except on request"
 _DEMO_INTRODUCTION: Final = (
     "This demo replays a real kernel log (03.txt, posted to a Linux kernel mailing list in 2025). "
     "An error triggered DPC "

@@ -40,6 +40,7 @@ _REMOVAL_BY_RESET_KINDS: Final = frozenset(
 )
 _UNCORRECTABLE_NAMES: Final = frozenset(uncorrectable_error_names(0xFFFF_FFFF))
 _PCIE_SECTION: Final = "PCIe error"
+_MAX_POWER_ON_DELAY_S: Final = 10.0  # pciehp acts 5 s after a press
 DEFAULT_FLAP_S: Final = 0.05  # if the log does not show how long the link was down
 
 
@@ -259,14 +260,13 @@ def _infer_slot_changes(
                 )
                 del runs[: next_category == "here"]
                 continue
-            case "button" if next_category == "here":
+            case "button" if next_category == "here" and not rest and _powers_slot_on(first, gap_s):
                 injection = Injection.INSERT
                 reason = "the attention button powers the slot on"
                 runs.pop(0)
             case "button":
-                injection = Injection.BUTTON
-                reason = "the attention button is pressed"
-                del runs[: next_category == "gone"]
+                del runs[: _count_runs_of_replacement([category for category, _ in runs], is_repeated=bool(rest))]
+                continue
             case "fault":
                 injection = Injection.POWER_FAULT
                 reason = "the slot reports a power fault"
@@ -292,3 +292,16 @@ def _infer_slot_changes(
         yield SlotChange(
             line=first.line, at=first.at, function=first.function, injection=injection, reason=reason, for_s=for_s
         )
+
+
+def _powers_slot_on(press: LogEvent, until_card_s: float | None) -> bool:
+    """Return whether the card that is reported next follows from a press. Older kernels do not log its direction."""
+    power = getattr(press, "power", "")
+    return power == "on" or (not power and (until_card_s or 0.0) <= _MAX_POWER_ON_DELAY_S)
+
+
+def _count_runs_of_replacement(categories: list[str | None], *, is_repeated: bool) -> int:
+    """Return how many runs after a press are an orderly removal and the next insertion. A second press cancels."""
+    if is_repeated and categories[:1] != ["here"]:
+        return 0
+    return categories.index("here") + 1 if "here" in categories else len(categories)

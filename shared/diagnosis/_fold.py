@@ -168,9 +168,9 @@ class _HistoryFolder:
         outage = self.histories.find_open_outage(function)
         found = Enumerated.SAME
         if outage is not None:
-            first = outage.naming_event
-            driver = driver_family(self._tree.driver_of(function, first) or getattr(first, "driver", None) or "")
-            driver = "" if driver in PCI_CORE_PREFIXES else driver
+            logged_by = (getattr(step.event, "driver", None) for step in outage.troubles if not step.is_from_port_above)
+            drivers = (self._tree.driver_of(function, outage.naming_event), *logged_by)
+            driver = next((driver_family(name) for name in drivers if name and name not in PCI_CORE_PREFIXES), "")
             found = compare_enumerations(event, self._enumeration_by_function.get(function), driver)
         self._displaced_functions.discard(function)
         if found is Enumerated.SAME:

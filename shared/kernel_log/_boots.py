@@ -9,7 +9,7 @@ from holdfast.shared.pcie import Address
 
 from ._log_line import PCI_CORE_PREFIXES
 
-_HOST_REGEX: Final = re.compile(r"\d\d:\d\d:\d\d\S* (?P<host>[A-Za-z][\w.-]*) kernel(?:\[\d+\])?:")
+_HOST_REGEX: Final = re.compile(r"(?:\d\d:\d\d:\d\d\S*|\.\d{6}\]) (?P<host>[A-Za-z][\w.-]*) kernel(?:\[\d+\])?:")
 # pdsh and clush. A name without a digit may be a driver's, unless an uptime follows.
 _PARALLEL_SHELL_REGEX: Final = re.compile(
     r"(?P<host>[A-Za-z][\w.-]*\d[\w.-]*|(?!kernel:|dmesg:)[A-Za-z][\w.-]*(?=: \[ *\d+\.\d+\])): \["

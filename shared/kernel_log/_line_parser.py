@@ -131,7 +131,7 @@ def parse_unfiltered(body: str, classifier: LineClassifier | None, *, is_plain: 
 
 def _match_patterns(body: str, classifier: LineClassifier | None) -> ParsedLine:
     if PROGRAM_TAG_REGEX.match(body):
-        return ParsedLine(has_prefix=True)
+        return _REJECTED_LINE
     line = event = remark = None
     try:
         line = split_prefix(body)

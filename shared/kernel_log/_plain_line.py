@@ -16,7 +16,7 @@ _PLAIN_LINE_REGEX: Final = re.compile(
     r"(?:\[?(?P<month>[A-Z][a-z][a-z] (?:[A-Z][a-z][a-z] |) ?|\d{4}-\d\d-)(?P<day>\d\d?)[ T]"
     r"(?P<hours>\d\d):(?P<minutes>\d\d):(?P<seconds>\d\d(?:[.,]\d{1,9}|))(?:[+-][\d:]{4,5}|Z| (?P<year>\d{4})\]|) "
     r"(?:(?P<host>[A-Za-z][\w.-]{0,80}) kernel: |)|)"
-    r"(?:\[ {0,9}(?P<uptime>\d{1,9}\.\d{6})\](?:\[ *[TC]\d+\]|) (?:[A-Za-z][\w.-]*+ kernel: |)|)",
+    r"(?:\[ {0,9}(?P<uptime>\d{1,9}\.\d{6})\](?:\[ *[TC]\d+\]|) (?:(?P<later_host>[A-Za-z][\w.-]*+) kernel: |)|)",
     re.ASCII,
 )
 # A line is not plain if the rest of it has one of these. Each names the module that would act on it.
@@ -34,11 +34,11 @@ def split_plain_line(text: str) -> TimestampedLine | None:
     """Split a line as `split_timestamp` does, and add its host. Return None if it does not begin plainly."""
     head = _PLAIN_LINE_REGEX.match(text)
     assert head is not None
-    month, day, _, _, _, year, host, uptime = head.groups()
+    month, day, _, _, _, year, host, uptime, later_host = head.groups()
     body = text[head.end() :]
     if uptime is not None:
         seconds = float(uptime)
-        return TimestampedLine(seconds, body, False, seconds, None, host)
+        return TimestampedLine(seconds, body, False, seconds, None, host or later_host)
     if day is None or body[:1].isspace() or strip_leading_noise(body) != body:
         return None
     date = parse_date(month, day, year)

@@ -18,7 +18,7 @@ from holdfast.shared.protocol.routes import User
 
 _CLI_ARGUMENTS: Final = ("-P", "-m", "holdfast.services.console")
 _MAX_CONCURRENT_COMMANDS: Final = 8
-_COMMAND_TIMEOUT_S: Final = 60.0
+_COMMAND_TIMEOUT_S: Final = 150.0  # a reset waits 60 s for a card, and then for its driver
 # Includes the directory of the `holdfast` command.
 _COMMAND_SEARCH_PATH: Final = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
 _LOAD_BITSTREAM_SCRIPT: Final = str(DATA_DIRECTORY / "load-bitstream.sh")
@@ -29,8 +29,9 @@ BUTTON_COMMANDS: Final[Mapping[str, tuple[str, ...]]] = {
     "reset": ("reset", "{card}", "--yes"),
     "hold": ("hold", "{port}", "--", _LOAD_BITSTREAM_SCRIPT, "{card}"),
     "drop": ("inject", "link_flap", "{card}", "--for", "3"),
-    "pull": ("inject", "remove", "{card}"),
+    "pull": ("inject", "remove", "{port}"),
     "insert": ("inject", "insert", "{port}"),
+    "power_on": ("power", "on", "{port}"),
     "release": ("quarantine", "release", "{port}", "--yes"),
 }
 
@@ -74,6 +75,7 @@ class ButtonRunner:
             raise Failure(ExitCode.HELD, "too many commands are running; try again in a moment")
         arguments = [word.format_map(addresses) for word in BUTTON_COMMANDS[request.button]]
         output: list[str] = []
+        last_words: tuple[str, ...] = ()
         async with self._slots:
             process = await ChildProcess.start(
                 "holdfast",
@@ -87,9 +89,10 @@ class ButtonRunner:
                     code = await process.wait_exited()
             except TimeoutError:
                 code = ExitCode.UNREACHABLE
+                last_words = (f"stopped after {_COMMAND_TIMEOUT_S:g} s without a result",)
             finally:
                 await process.stop(1.0)
-        return ButtonResult(" ".join(("holdfast", *arguments)), code, tuple(output))
+        return ButtonResult(" ".join(("holdfast", *arguments)), code, (*output, *last_words))
 
 
 def _command_environment() -> dict[str, str]:

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import sys
+from collections import deque
+from hmac import compare_digest
 from typing import Final
 
 import msgspec
@@ -10,11 +12,13 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, PlainTextResponse, Response
 
 from holdfast.shared.base.errors import ExitCode
-from holdfast.shared.runtime import run_until_stopped
+from holdfast.shared.runtime import random_id, run_until_stopped
 
 from .uploads import UploadTooLargeError, read_uploads
 
 TIME_LIMIT_S: Final = 120
+_MAX_REPORTS: Final = 4  # that no browser has fetched yet
+_REPORT_ID_BYTES: Final = 16
 _WORKER_ARGUMENTS: Final = ("-P", "-m", "holdfast.services.page.explain_worker")
 # The report has inline styles, and is shown in a frame. No script in it can run.
 _FRAME_HEADERS: Final = {
@@ -27,6 +31,15 @@ class ExplainHandler:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
+        self._reports: deque[tuple[str, bytes]] = deque(maxlen=_MAX_REPORTS)  # each with its secret ID
+
+    async def get_report(self, request: Request) -> Response:
+        """Return a recent report once, for the frame of the browser that has submitted its log."""
+        for report in self._reports:
+            if compare_digest(report[0].encode(), request.query_params.get("id", "").encode()):
+                self._reports.remove(report)
+                return HTMLResponse(report[1], headers=_FRAME_HEADERS)
+        return _text_response("this report is no longer kept; explain the log again", 404)
 
     async def handle(self, request: Request) -> Response:
         """Return the report or a one-line refusal. The work is cancelled if the browser disconnects."""
@@ -48,7 +61,9 @@ class ExplainHandler:
         except TimeoutError:
             return _text_response(f"the analysis exceeded the limit of {TIME_LIMIT_S} s; run `holdfast explain`", 503)
         if code == ExitCode.OK:
-            return HTMLResponse(output, headers=_FRAME_HEADERS)
+            report_id = random_id(_REPORT_ID_BYTES)
+            self._reports.append((report_id, output))
+            return HTMLResponse(output, headers=_FRAME_HEADERS | {"Content-Location": f"/report?id={report_id}"})
         if code == ExitCode.USAGE:
             return _text_response(output.decode().strip(), 400)
         return _text_response(f"the analysis failed with exit code {code}; run `holdfast explain`", 500)

@@ -14,6 +14,7 @@ from holdfast.shared.protocol.routes import User
 
 from .port_rows import PortRowView
 
+MAX_AGE_S: Final = 9.5  # of a reading, from its start; the rest of 10 s is for the way to the screen
 NOT_READ_YET: Final = "not read yet"
 _SIMULATOR_DESCRIPTION: Final = "Simulated host; no real hardware is affected."
 _MODE_DESCRIPTIONS: Final = {
@@ -36,6 +37,7 @@ class HostView(msgspec.Struct, frozen=True):
     simulated: bool
     read_at: datetime | None  # of the port rows
     counting_since: datetime | None  # the oldest event in the error counters
+    current_until: float | None  # on the monotonic clock; a browser shows all of this as stale from then on
     is_loading: bool  # the first reading is incomplete, and nothing has prevented it so far
 
 
@@ -44,6 +46,8 @@ class HostObservations(msgspec.Struct, kw_only=True):
 
     host: str
     services: Sequence[Assessment] = ()  # empty until they have been checked
+    services_begun_at: float = 0.0  # when their check began, on the monotonic clock
+    ports_begun_at: float = 0.0  # likewise
     dead_services: Collection[str] = ()  # those that do not respond
     topology: HostTopology | None = None
     ports: Collection[PortRowView] = ()
@@ -75,6 +79,7 @@ def build_host_view(observed: HostObservations) -> HostView:
     qualify = RemedyTarget(observed.host).qualify
     unhealthy = order_problems(of_devices, assessments)
     problems = [msgspec.structs.replace(item, reason=qualify(item.reason)) for item in unhealthy]
+    begun_at = (observed.services_begun_at, *(() if stale_reason else (observed.ports_begun_at,)))
     topology = observed.topology
     is_simulated = topology is not None and not topology.kernel_release
     description = "" if topology is None else _MODE_DESCRIPTIONS[topology.mode]
@@ -88,6 +93,7 @@ def build_host_view(observed: HostObservations) -> HostView:
         simulated=is_simulated,
         read_at=observed.ports_read_at,
         counting_since=observed.counting_since,
+        current_until=min(begun_at) + MAX_AGE_S if observed.services else None,
         is_loading=_is_loading(observed),
     )
 

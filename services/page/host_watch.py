@@ -9,6 +9,7 @@ import structlog
 from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.base.errors import Failure
 from holdfast.shared.client import Session, read_host, report_services
+from holdfast.shared.health import Health
 from holdfast.shared.health.remedies import RemedyTarget
 from holdfast.shared.health_rules.evaluate import Evaluation
 from holdfast.shared.history.lease_summaries import RecentActivity
@@ -16,17 +17,17 @@ from holdfast.shared.protocol import ProtocolError
 from holdfast.shared.runtime import Bus, BusError, wait_for_first, wall_clock
 from holdfast.shared.settings.target import BusTarget
 
-from .host_view import NOT_READ_YET, HostObservations, build_host_view
+from .host_view import MAX_AGE_S, NOT_READ_YET, HostObservations, build_host_view
 from .port_rows import build_port_rows
 from .view_state import ViewState
 
 _INITIAL_EVENT_COUNT: Final = 2000  # read at startup
-_SERVICE_POLL_INTERVAL_S: Final = 2.0
-_IDLE_POLL_INTERVAL_S: Final = 10.0
+_MAX_RETRY_S: Final = 10.0
+_REFRESH_S: Final = MAX_AGE_S - 1.5  # from the start of a reading to the end of the next; one may be that much slower
+_RECHECK_S: Final = 2.0  # while a service is not healthy
 _COALESCE_S: Final = 0.05
 _MIN_POLL_INTERVAL_S: Final = 0.25
 _PAUSE_FACTOR: Final = 4  # times the duration of a read, so that a large host serves other clients too
-_IDLE_PAUSE_FACTOR: Final = 200  # the same, while the host is idle
 
 _log = structlog.get_logger()
 
@@ -59,7 +60,7 @@ class HostWatch:
 
     async def _follow_events(self) -> None:
         """Read the most recent events, then each new one."""
-        backoff = Backoff(max_s=_IDLE_POLL_INTERVAL_S)
+        backoff = Backoff(max_s=_MAX_RETRY_S)
         while True:
             try:
                 next_sequence = await self._load_recent_events()
@@ -97,7 +98,7 @@ class HostWatch:
             host = self.session.host
             findings = {
                 f"{item['at'].timestamp()}-{item['port']}": item | {"advice": tuple(map(self._qualify, item["advice"]))}
-                for item in activity.findings
+                for item in activity.list_findings()
             }
             counters = {
                 str(address): {"function": address, **counts} for address, counts in activity.error_counts.items()
@@ -109,8 +110,13 @@ class HostWatch:
             self._observed.counting_since = activity.first_event_at
             self._publish_host_view()
 
+    def request_reading(self) -> None:
+        """Read the ports soon, because they may have changed without an event."""
+        self._poll_needed.set()
+
     async def _poll_services(self) -> None:
         """Check the services while a browser is connected. A change also triggers a read of the ports."""
+        loop = asyncio.get_running_loop()
         while True:
             if not self._view_state.has_browsers.is_set():
                 # Nothing is polled now, so the next browser must not be shown the last result as current.
@@ -119,30 +125,39 @@ class HostWatch:
                 self._publish_host_view()
                 await self._view_state.has_browsers.wait()
                 self._poll_needed.set()
+            begun_at = loop.time()
             report = await report_services(self.session)
             if report.assessments != self._observed.services:
                 self._observed.services = report.assessments
                 self._observed.dead_services = [state.service for state in report.services if not state.alive]
                 self._poll_needed.set()
-                self._publish_host_view()
-            await asyncio.sleep(_SERVICE_POLL_INTERVAL_S)
+            self._observed.services_begun_at = begun_at
+            self._publish_host_view()
+            is_well = all(item.health is Health.HEALTHY for item in report.assessments)
+            await asyncio.sleep(_REFRESH_S - 2 * (loop.time() - begun_at) if is_well else _RECHECK_S)
 
     async def _poll_ports(self) -> None:
-        """Read the ports repeatedly: promptly after an event, and rarely while the host is idle."""
+        """Read the ports promptly after an event, and otherwise just before the last reading is too old.
+
+        A host that is too large for that is shown as stale in between.
+        """
+        loop = asyncio.get_running_loop()
         while True:
             await self._view_state.has_browsers.wait()
             self._poll_needed.clear()
+            begun_at = loop.time()
             duration_s = 0.0  # a timeout is no measure of the host's size
             try:
                 duration_s = await self._read_ports()
+                self._observed.ports_begun_at = begun_at
             except (Failure, BusError, ProtocolError) as error:
                 self._observed.ports_error = str(error)
             self._publish_host_view()
             has_failed = self._observed.ports_error is not None
             await asyncio.sleep(max(_MIN_POLL_INTERVAL_S, _PAUSE_FACTOR * duration_s))
             if has_failed or not self._open_time_by_lease:
-                idle_s = max(_IDLE_POLL_INTERVAL_S, _IDLE_PAUSE_FACTOR * duration_s)
-                await wait_for_first(self._poll_needed.wait(), timeout_s=idle_s)
+                due_at = begun_at + _REFRESH_S - duration_s
+                await wait_for_first(self._poll_needed.wait(), timeout_s=max(0.0, due_at - loop.time()))
 
     async def _read_ports(self) -> float:
         """Update the rows, and return the seconds that one reading of the host took."""
@@ -154,10 +169,9 @@ class HostWatch:
         host = reading.host
         lease_list = reading.leases
         assessed = reading.assess()
-        now = wall_clock()
+        now = asyncio.get_running_loop().time()
         self._open_time_by_lease = {
-            lease.id: self._open_time_by_lease.get(lease.id, now.timestamp() - lease.age_s)
-            for lease in lease_list.leases
+            lease.id: self._open_time_by_lease.get(lease.id, now - lease.age_s) for lease in lease_list.leases
         }
         rows = {
             port: msgspec.structs.replace(row, status_text=self._qualify(row.status_text))
@@ -167,7 +181,7 @@ class HostWatch:
         self._observed.topology = host
         self._observed.ports = rows.values()
         self._observed.device_problems = assessed.problems
-        self._observed.ports_read_at = now
+        self._observed.ports_read_at = wall_clock()
         self._observed.ports_error = None
         return reading.duration_s
 

@@ -29,6 +29,7 @@ class Hosts:
         self._view_state = ViewState()
         self._browser_count_by_host: Counter[str] = Counter()
         self._browsers_changed = asyncio.Event()
+        self._watch_and_task_by_host: dict[str, tuple[HostWatch, asyncio.Task[None]]] = {}  # of several hosts
         self._source: HostWatch | Overview = (
             HostWatch(bus, url, self._configured[0], self._view_state)
             if len(self._configured) == 1
@@ -48,6 +49,13 @@ class Hosts:
             if host not in await list_host_names(self._bus):
                 raise Failure(ExitCode.ABSENT, f"this hub has no host {host!r}")
         return Session(self._bus, BusTarget(self._url, host))
+
+    def request_reading(self, host: str) -> None:
+        """Have the ports of a host read soon, if a browser shows them."""
+        if isinstance(self._source, HostWatch):
+            self._source.request_reading()
+        elif host in self._watch_and_task_by_host:
+            self._watch_and_task_by_host[host][0].request_reading()
 
     async def stream_updates(self, shown: str) -> AsyncGenerator[ViewUpdate | None]:
         """Yield the updates for a browser that shows one host, or only the overview if `shown` is NO_HOST."""
@@ -77,14 +85,15 @@ class Hosts:
 
     async def _watch_shown_hosts(self, overview: Overview, group: asyncio.TaskGroup) -> None:
         """Run one HostWatch for each existing host that a browser shows."""
-        watches: dict[str, asyncio.Task[None]] = {}
+        watches = self._watch_and_task_by_host
         while True:
             self._browsers_changed.clear()
             overview.hosts_changed.clear()
             shown = self._browser_count_by_host.keys() & overview.hosts
             for host in watches.keys() - shown:
-                await cancel_and_wait(watches.pop(host))
+                await cancel_and_wait(watches.pop(host)[1])
                 self._view_state.remove_host(host)
             for host in shown - watches.keys():
-                watches[host] = group.create_task(HostWatch(self._bus, self._url, host, self._view_state).run())
+                watch = HostWatch(self._bus, self._url, host, self._view_state)
+                watches[host] = watch, group.create_task(watch.run())
             await wait_for_first(self._browsers_changed.wait(), overview.hosts_changed.wait())

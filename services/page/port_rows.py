@@ -42,7 +42,7 @@ class CardView(msgspec.Struct, frozen=True):
 
 
 class LeaseView(msgspec.Struct, frozen=True):
-    """The lease that covers a port. `since` is its opening time, in Unix seconds."""
+    """The lease that covers a port. `since` is its opening time, on the monotonic clock."""
 
     lease: str
     label: str
@@ -66,6 +66,7 @@ class PortRowView(msgspec.Struct, frozen=True):
     cards: tuple[CardView, ...]
     lease: LeaseView | None = None
     quarantined: bool = False
+    buttons: tuple[str, ...] = ()  # see `list_buttons`; only if the host is simulated
 
     @property
     def name(self) -> str:
@@ -89,6 +90,7 @@ def build_port_rows(
         lease = port.lease
         above = host.topology.port_above(function.address)
         cards = [card for card in entry.devices if not _is_port(card, host.topology)]
+        cards.sort(key=lambda card: card.function)
         return PortRowView(
             port=function.address,
             slot=None if function.slot_capabilities is None else function.slot_number,
@@ -108,13 +110,37 @@ def build_port_rows(
                     tuple(names.get(card.function, ())),
                     f"{card.identity.vendor:04x}:{card.identity.device:04x}",
                 )
-                for card in sorted(cards, key=lambda card: card.function)
+                for card in cards
             ),
             lease=None if lease is None else _make_lease_view(lease, opened_at.get(lease.id, 0.0)),
             quarantined=port.quarantine is not None,
+            buttons=list_buttons(port, next((card for card in cards if card.present), None)),
         )
 
     return {str(entry.port.function.address): build_row(entry) for entry in ports}
+
+
+def list_buttons(port: HostPort, card: Device | None) -> tuple[str, ...]:
+    """Return the buttons that can work at a port once it has no lease. `card`: its first device that is present."""
+    view = port.view
+    function = port.function
+    if port.quarantine is not None:
+        return ("release",) if port.quarantine.port == function.address and port.lease is None else ()
+    if view is None:
+        return ()
+    is_slot = function.hotplug_capable
+    pull = ("pull",) if is_slot else ()
+    if port.lease is None and is_slot and not view.presence_detected:
+        return ("insert",)
+    if port.is_switched_off:
+        return ("power_on", *pull)
+    if card is None:
+        return pull
+    reset = () if card.identity.is_bridge else ("reset",)
+    if port.lease is None and not port.device_responds:
+        return (*reset, *pull)
+    # Without a slot, nothing would bring the card back after a link drop.
+    return ("error", *reset, "hold", *(("drop",) if is_slot else ()), *pull)
 
 
 def _is_port(device: Device, topology: Topology) -> bool:

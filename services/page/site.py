@@ -1,5 +1,6 @@
 """The URLs of the web UI, and their handlers."""
 
+import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
 from importlib.resources import files
@@ -64,11 +65,13 @@ class Site:
 
     def build_app(self, *, scheme: str, password: str | None) -> ASGIApp:
         """Return the ASGI application, including its access checks."""
+        explain = ExplainHandler()
         routes = [
             *(_static_file_route(file) for file in (files("holdfast.services.page") / "files").iterdir()),
             Route("/events", self._get_events),
             Route("/story", self._get_history),
-            Route("/explain", ExplainHandler().handle, methods=["POST"]),
+            Route("/explain", explain.handle, methods=["POST"]),
+            Route("/report", explain.get_report),
             Route("/press", self._post_button, methods=["POST"], max_body_size=_MAX_BUTTON_REQUEST_BYTES),
         ]
         app = Starlette(
@@ -92,9 +95,9 @@ class Site:
             yield b"retry: %d\nevent: hello\ndata: %s\n\n" % (_RECONNECT_DELAY_MS, msgspec.json.encode(hello))
             async with contextlib.aclosing(self._hosts.stream_updates(shown)) as changes:
                 async for update in changes:
-                    yield (
-                        b"event: beat\ndata: \n\n" if update is None else b"data: %s\n\n" % msgspec.json.encode(update)
-                    )
+                    data = b"" if update is None else b"data: %s\n\n" % msgspec.json.encode(update)
+                    # The browser's clock may be wrong, so ages are by this one.
+                    yield data + b"event: beat\ndata: %.3f\n\n" % asyncio.get_running_loop().time()
 
         return _EventStreamResponse(stream())
 
@@ -130,7 +133,9 @@ class Site:
             return _json_response({"error": "this web UI is read-only, or the request did not come from it"}, 403)
         button_request = msgspec.json.decode(await request.body(), type=ButtonRequest)
         session = await self._hosts.get_session(button_request.host)
-        return _json_response(await self._buttons.run(session, button_request))
+        result = await self._buttons.run(session, button_request)
+        self._hosts.request_reading(button_request.host)
+        return _json_response(result)
 
 
 def _static_file_route(file: Traversable) -> Route:

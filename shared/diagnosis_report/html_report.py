@@ -1,6 +1,7 @@
 """Render diagnoses as a self-contained HTML page: the findings, and the device tree with a timeline."""
 
 import html
+import re
 from collections.abc import Iterable, Iterator
 from importlib.resources import files
 from string import Template
@@ -17,6 +18,7 @@ from .text_report import (
     relation_label,
 )
 
+_QUOTED_REGEX: Final = re.compile(r"`([^`]+)`")
 _HTML_PAGE_TEMPLATE: Final = Template(
     (files("holdfast.shared.diagnosis_report") / "template.html").read_text(encoding="utf-8")
 )
@@ -36,15 +38,20 @@ def _escape_for_html(text: str) -> str:
     return html.escape(escape_unprintable(text))
 
 
+def _render_prose(text: str) -> str:
+    """Escape text, and show its commands as code. They are quoted with backticks."""
+    return _QUOTED_REGEX.sub(r"<code>\1</code>", _escape_for_html(text))
+
+
 def _render_diagnosis(diagnosis: Diagnosis) -> Iterator[str]:
-    yield f"<h1>{_escape_for_html(diagnosis.log)}</h1>\n<p>{_escape_for_html(diagnosis.summary)}</p>"
-    yield from (f"<p>{_escape_for_html(sentence)}</p>" for sentence in describe_skipped_lines(diagnosis))
+    yield f"<h1>{_escape_for_html(diagnosis.log)}</h1>\n<p>{_render_prose(diagnosis.summary)}</p>"
+    yield from (f"<p>{_render_prose(sentence)}</p>" for sentence in describe_skipped_lines(diagnosis))
     problems = [incident for incident in diagnosis.incidents if incident.is_problem]
     for incident in problems:
-        yield f"<h2>{_escape_for_html(incident.summary)}</h2>"
+        yield f"<h2>{_render_prose(incident.summary)}</h2>"
         yield from (_render_finding(finding, relation_label(finding, incident)) for finding in incident.findings)
     if notes := list_other_messages(diagnosis):
-        items = "".join(f"<li>{_escape_for_html(note)}</li>" for note in notes)
+        items = "".join(f"<li>{_render_prose(note)}</li>" for note in notes)
         yield f"<section><h2>Other messages</h2><ul>{items}</ul></section>"
     if problems and diagnosis.devices:
         yield "<section><h2>Messages by device</h2>"
@@ -94,18 +101,18 @@ def _render_device(device: LogDevice, depth: int, scale: _TimelineScale) -> str:
 
 
 def _render_finding(finding: LogFinding, relation: str) -> str:
-    advice = "".join(f"<li>{_escape_for_html(item)}</li>" for item in finding.advice)
-    details = "".join(f"<p><small>{_escape_for_html(detail)}</small></p>" for detail in finding.details)
+    advice = "".join(f"<li>{_render_prose(item)}</li>" for item in finding.advice)
+    details = "".join(f"<p><small>{_render_prose(detail)}</small></p>" for detail in finding.details)
     notes = "".join(
-        f'<p class="soft">{label}: {_escape_for_html(text)}</p>'
+        f'<p class="soft">{label}: {_render_prose(text)}</p>'
         for label, text in (("Fixed", finding.fixed_in), ("Holdfast", finding.holdfast_behaviour))
         if text
     )
     lines = "\n".join(f"<b>{quote.line:6d}</b> {_escape_for_html(quote.text)}" for quote in finding.evidence)
     return (
-        f'<section class="finding"><div><h3>{relation}{": " if relation else ""}{_escape_for_html(finding.title)} '
+        f'<section class="finding"><div><h3>{relation}{": " if relation else ""}{_render_prose(finding.title)} '
         f"<small>{finding.certainty}</small></h3>"
         f"<p>{_escape_for_html(', '.join(finding.devices))}</p>{details}"
-        f"<p>{_escape_for_html(finding.cause)}</p><ul>{advice}</ul>{notes}</div>"
+        f"<p>{_render_prose(finding.cause)}</p><ul>{advice}</ul>{notes}</div>"
         f"<pre>{lines}</pre></section>"
     )

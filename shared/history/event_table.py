@@ -12,6 +12,8 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, EventType
 
+from .device_history import PastDevice
+
 
 class RowSeverity(StrEnum):
     """The severity of a row, in ascending order. It follows the log levels of the events."""
@@ -32,6 +34,7 @@ class EventRow(msgspec.Struct, frozen=True):
     outcome: str = ""  # that of a lease is in its summary
     lease: str | None = None
     is_escalation: bool = False
+    device: PastDevice = PastDevice()
 
 
 # The events that count as errors: their severity, label and counter.

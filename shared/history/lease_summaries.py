@@ -16,6 +16,7 @@ from holdfast.shared.protocol.records import Step
 from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
 from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects
 
+from .device_history import DeviceHistory
 from .escalations import find_conclusion, find_escalation_id, starts_search
 from .event_table import EventRow, build_error_row, build_lease_row, count_error, is_error
 from .lease_log import LeaseFootprint, add_related_events, is_lease_finished
@@ -120,10 +121,14 @@ class RecentActivity:
         self.first_event_at: datetime | None = None
         self._errors: deque[Event] = deque(maxlen=MAX_ERROR_ROWS)
         self._related_events: dict[str, list[Event]] = {}  # by lease
+        self._devices = DeviceHistory()
 
     def add_event(self, event: Event) -> None:
         """Add an event, and drop the oldest leases if there are too many."""
         self.first_event_at = self.first_event_at or event.at
+        if (replaced := self._devices.add_event(event)) is not None:  # the errors were those of another card
+            self.error_counts.pop(replaced, None)
+            self.error_counts.pop(event.port, None)
         count_error(self.error_counts, event)
         if is_error(event):
             self._errors.append(event)
@@ -205,8 +210,17 @@ class RecentActivity:
             handled |= {id(event.data) for event in related if event.what is not EventType.ERROR_CORRECTABLE}
         for event in self._errors:
             if id(event.data) not in handled:
-                rows[f"{event.service}-{event.seq}-{event.at.timestamp()}"] = build_error_row(event)
-        return rows
+                rows[f"error-{event.service}-{event.seq}-{event.at.timestamp()}"] = build_error_row(event)
+        return {name: self._add_device(row) for name, row in rows.items()}
+
+    def _add_device(self, row: EventRow) -> EventRow:
+        lease_events = self._events_by_lease.get(row.lease or "", ())
+        device = self._devices.find_device(row.function or row.port, row.at, lease_events)
+        return msgspec.structs.replace(row, device=device)
+
+    def list_findings(self) -> list[dict[str, Any]]:
+        """Return the findings, each with the device that it was about."""
+        return [item | {"device": self._devices.find_device(item["port"], item["at"])} for item in self.findings]
 
 
 def is_unused_kernel_lease(lease_events: Sequence[Event]) -> bool:

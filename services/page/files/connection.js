@@ -1,6 +1,7 @@
 // Keep the event stream from the server open, and apply its updates to the view state.
 
-import { getOverview, getSelection, items, requestRender, server, storeItem } from "./state.js";
+import { selectHost } from "./selection.js";
+import { getOverview, items, requestRender, server, setServerTime, storeItem } from "./state.js";
 
 const SILENCE_TIMEOUT_MS = 9000; // the server sends a keepalive every 3 s
 const LOADING_TIMEOUT_MS = 15000;
@@ -45,6 +46,11 @@ function onUpdate(event) {
     items.delete(name);
     unconfirmed.delete(name);
   }
+}
+
+// One follows each update.
+function onBeat(event) {
+  setServerTime(Number(event.data));
   setConnected(true);
 }
 
@@ -75,7 +81,7 @@ function suspend() {
 
 // Switch the stream when another host is selected.
 export function followSelection() {
-  const host = getOverview() ? getSelection().host : "";
+  const host = getOverview() ? selectHost() : "";
   if (host === streamedHost) return;
   streamedHost = host;
   if (server.connected) startLoading();
@@ -88,7 +94,7 @@ function openStream() {
   const query = streamedHost && `?${new URLSearchParams({ host: streamedHost })}`;
   source = new EventSource(`${location.origin}/events${query}`);
   source.addEventListener("hello", onHello);
-  source.addEventListener("beat", () => setConnected(true));
+  source.addEventListener("beat", onBeat);
   source.onmessage = onUpdate;
   source.onerror = onConnectionLost;
 }

@@ -2,21 +2,22 @@
 
 import { anchor, badge, byId, capitalize, element, formatDate, formatDuration, plural, renderList, setText } from "./dom.js";
 import { disconnectedLabel } from "./overview.js";
-import { arePortsStale, causeLabel, getHost, getLease, getPort, isLeaseOpen, listItems } from "./state.js";
-import { newestFirst, portName, urlOf } from "./state.js";
+import { getFilter, matchesFilter, portOfRow, urlOf } from "./selection.js";
+import { arePortsStale, causeLabel, describePastDevice, getHost, getLease, isLeaseOpen, listItems } from "./state.js";
+import { newestFirst, portName } from "./state.js";
 
 const SEVERITIES = ["info", "warning", "error"];
 const SEVERITY_STYLES = { info: "idle", warning: "degraded", error: "failed" };
 
-export function renderEvents({ host, port }, shownLease) {
-  const text = byId("event-filter").value.trim().toLowerCase();
-  const minimum = SEVERITIES.indexOf(byId("min-severity").value);
-  const rows = listItems("event", host).filter((row) => !port || row.port === port);
+export function renderEvents(selection) {
+  const { host, listedPort: port } = selection;
+  const minimum = SEVERITIES.indexOf(getFilter("severity"));
+  const rows = listItems("event", host).filter((row) => !port || portOfRow(host, row) === port);
   const shown = rows
     .filter((row) => SEVERITIES.indexOf(row.severity) >= minimum)
     .sort(newestFirst)
-    .map((row) => buildEventModel(host, row, shownLease))
-    .filter((model) => model.texts.join(" ").toLowerCase().includes(text));
+    .map((row) => buildEventModel(selection, row))
+    .filter((model) => matchesFilter("events", [model.severity, model.port, ...model.texts]));
   renderList(byId("event-rows"), shown, buildRow);
 
   const hostView = getHost(host);
@@ -34,22 +35,20 @@ export function describeOutcome(host, lease) {
   return isLeaseOpen(host, lease) && !arePortsStale(host) ? "In progress" : "Unknown: no end was recorded";
 }
 
-function buildEventModel(host, row, shownLease) {
+function buildEventModel({ host, listedPort, eventId, lease: shownLease }, row) {
   const lease = row.lease && getLease(host, row.lease);
-  const cards = getPort(host, row.port)?.cards ?? [];
-  // An error of the port itself concerns the device below it.
-  const reporter = row.function === row.port ? null : row.function;
-  const card = reporter ? cards.find((card) => card.function === reporter) : cards[0];
+  const port = portOfRow(host, row);
   const operation = row.is_escalation ? "Escalation" : lease ? causeLabel(lease) : "";
   return {
-    href: urlOf(host, row.lease ?? row.port),
+    href: urlOf(host, listedPort, row.id),
+    port,
     severity: row.severity,
-    isSelected: Boolean(lease) && lease.lease === shownLease?.lease,
+    isSelected: row.id === (shownLease?.lease ?? eventId),
     hasFailed: lease?.succeeded === false,
     texts: [
       formatDate(row.at),
-      portName(host, row.port),
-      [reporter ?? card?.function ?? row.port, card?.kind, ...(card?.names ?? [])].filter(Boolean).join(" "),
+      portName(host, port),
+      describePastDevice(host, row.function ?? row.port, row.device),
       row.error || operation,
       row.error ? operation : "",
       lease ? describeOutcome(host, lease) : row.outcome,

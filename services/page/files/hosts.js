@@ -2,7 +2,8 @@
 
 import { anchor, badge, byId, capitalize, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
 import { disconnectedLabel, showBanner } from "./overview.js";
-import { HEALTH_BEST_TO_WORST, countByHealth, getOverview, listSummaries, server, urlOf } from "./state.js";
+import { getFilter, matchesFilter, urlOf } from "./selection.js";
+import { HEALTH_BEST_TO_WORST, countByHealth, getOverview, listSummaries, server } from "./state.js";
 
 const AGE_UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
 const byName = new Intl.Collator("en", { numeric: true }).compare;
@@ -14,10 +15,7 @@ export function renderHosts({ missing }) {
   const staleReason = server.connected ? getOverview().stale_reason : "no connection to the web UI's server";
   renderBanner(hosts, staleReason);
 
-  const words = byId("host-filter").value.toLowerCase().split(/\s+/);
-  const shown = hosts.filter(
-    (host) => !(byId("only-unhealthy").checked && host.health === "healthy") && matches(host, words),
-  );
+  const shown = hosts.filter((host) => !(getFilter("unhealthy") && host.health === "healthy") && matches(host));
   renderList(byId("host-rows"), shown.map(buildModel), buildRow);
   // The ages change every second. They are set in place, because a row that is replaced during a click loses it.
   byId("host-rows")
@@ -45,23 +43,22 @@ function renderBanner(hosts, staleReason) {
 
 const describeProblem = ({ component, reason }) => (component === "host" ? reason : `${component}: ${reason}`);
 
-function matches({ host, health, mode, version, problems }, words) {
-  const text = [host, health, mode, version, ...problems.map(describeProblem)].join(" ").toLowerCase();
-  return words.every((word) => text.includes(word));
-}
+const matches = ({ host, health, mode, version, problems }) =>
+  matchesFilter("hosts", [host, health, mode, version, ...problems.map(describeProblem)]);
 
 function buildModel({ host, health, mode, version, open_leases: leases, problems }) {
   const problem = problems.length ? describeProblem(problems[0]) : "";
-  return { host, health, mode, version, leases, problem, more: problems.filter((item) => !item.part_of).length - 1 };
+  const more = problems.filter((item) => !item.part_of).length - 1;
+  return { href: urlOf(host), host, health, mode, version, leases, problem, more };
 }
 
-function buildRow({ host, health, mode, version, leases, problem, more }) {
+function buildRow({ href, host, health, mode, version, leases, problem, more }) {
   const leasesCell = element("td", leases ? "count nonzero" : "count", String(leases ?? ""));
   leasesCell.dataset.label = "Open leases";
   return element(
     "tr",
     `host ${health}`,
-    element("td", "host-name", anchor(urlOf(host), element("b", "", host))),
+    element("td", "host-name", anchor(href, element("b", "", host))),
     element("td", "severity", badge(health, capitalize(health))),
     element("td", "detail", mode),
     element("td", "detail", version),

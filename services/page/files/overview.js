@@ -1,7 +1,8 @@
 // The header, the status banner and the health of the services.
 
 import { anchor, badge, byId, capitalize, code, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
-import { HEALTH_BEST_TO_WORST, countByHealth, getHost, hostHealth, listSummaries, server, urlOf } from "./state.js";
+import { urlOf } from "./selection.js";
+import { HEALTH_BEST_TO_WORST, countByHealth, getHost, isOverdue, listSummaries, server } from "./state.js";
 
 const MAX_PROBLEMS = 5;
 const SUMMARY_ONLY_COMPONENTS = ["host", "clock"]; // such as a name that two machines use, which no query reveals
@@ -25,7 +26,7 @@ export function renderHeader({ host }) {
   const links = host ? [{ href: urlOf(host), text: host, counts: [], isSelected: true }] : [];
   if (summaries.length > 1) {
     const counts = host ? countByHealth(summaries).slice(0, 1).filter(([health]) => health !== "healthy") : [];
-    links.unshift({ href: "#", text: "All hosts", counts, isSelected: !host });
+    links.unshift({ href: urlOf(""), text: "All hosts", counts, isSelected: !host });
   }
   renderList(byId("hosts"), links, ({ href, text, counts, isSelected }) => {
     const link = anchor(href, text, ...counts.map(([health, count]) => badge(health, `${count} ${health}`)));
@@ -37,9 +38,15 @@ export function renderHeader({ host }) {
 }
 
 function renderBanner(host, portModels) {
-  let health = hostHealth(host);
+  let health = getHost(host)?.health ?? "unknown";
   let problems = getHost(host)?.problems ?? [];
-  if (!server.connected) problems = [{ component: "Web UI", health, reason: "no connection to its server" }];
+  if (!server.connected) {
+    health = "unknown";
+    problems = [{ component: "Web UI", health, reason: "no connection to its server" }];
+  } else if (isOverdue(host)) {
+    if (health !== "failed") health = "unknown";
+    problems = [{ component: "Stale", health, reason: "the last complete reading is more than 10 s old" }, ...problems];
+  }
   // Events announce a recovery before the next read of the ports does.
   const recovering = portModels.filter((port) => port.health === "degraded");
   if (health === "healthy" && recovering.length) {
@@ -88,7 +95,9 @@ export function showBanner(health, title, lines, note) {
 
 function renderServices(host) {
   const services = (getHost(host)?.services ?? []).map(({ component, health, reason }) =>
-    server.connected ? { component, health, reason } : { component, health: "unknown", reason: "" },
+    server.connected && !(isOverdue(host) && health === "healthy")
+      ? { component, health, reason }
+      : { component, health: "unknown", reason: "" },
   );
   renderList(byId("services"), services, ({ component, health, reason }) =>
     element(

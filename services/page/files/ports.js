@@ -2,15 +2,16 @@
 
 import { anchor, badge, byId, capitalize, element, formatDate, formatDuration, plural } from "./dom.js";
 import { renderList, setText, withCode } from "./dom.js";
+import { getFilter, matchesFilter, urlOf } from "./selection.js";
 import { HEALTH_BEST_TO_WORST, arePortsStale, getHost, isLeaseOpen, isRecovery, items } from "./state.js";
-import { listLeases, listPorts, portName, requestRender, urlOf } from "./state.js";
+import { listLeases, listPorts, portName, requestRender, serverTime } from "./state.js";
 
 const MIN_VISIBLE_MS = 900; // a shorter recovery stays visible for this long
 const MANY_PORTS = 12; // more do not fit on the screen, so the worst come first
 const MAX_INDENT = 4;
 const COUNTERS = { correctable: "Correctable", nonfatal: "Non-fatal", fatal: "Fatal", dpc: "DPC" };
 
-const recentlyBusy = new Map(); // port URL → its last busy status, and until when that is shown
+const recentlyBusy = new Map(); // host and port → its last busy status, and until when that is shown
 
 // Return what each row shows, in the order of the tree.
 export function buildPortModels({ host, port: selected }) {
@@ -37,16 +38,16 @@ export function buildPortModels({ host, port: selected }) {
 const worstRank = (models) => Math.max(...models.map((model) => HEALTH_BEST_TO_WORST.indexOf(model.health)));
 
 function buildPortModel(host, port, openLease) {
-  const href = urlOf(host, port.port);
   const functions = [port.port, ...port.cards.map((card) => card.function)];
   const counts = functions.map((address) => items.get(`errors/${host}/${address}`) ?? {});
   return {
-    href,
+    href: urlOf(host, port.port),
+    functions,
     name: portName(host, port.port),
     address: port.slot === null ? "" : port.port,
     devices: groupFunctions(port.cards),
     counters: Object.keys(COUNTERS).map((name) => counts.reduce((sum, count) => sum + (count[name] ?? 0), 0)),
-    ...(arePortsStale(host) ? staleStatus(port) : keepVisible(href, currentStatus(port, openLease))),
+    ...(arePortsStale(host) ? staleStatus(port) : keepVisible(`${host}/${port.port}`, currentStatus(port, openLease))),
   };
 }
 
@@ -73,16 +74,16 @@ function currentStatus(port, openLease) {
   status.isBusy = Boolean(port.lease || openLease) && port.health !== "failed";
   status.isMasked = port.masked || Boolean(openLease?.masked);
   if (port.lease && openLease)
-    status.leaseNote = `${formatDuration(Math.max(0, Date.now() / 1000 - port.lease.since))}, by ${port.lease.holder}`;
+    status.leaseNote = `${formatDuration(Math.max(0, serverTime() - port.lease.since))}, by ${port.lease.holder}`;
   return status;
 }
 
-function keepVisible(href, status) {
-  if (status.isBusy) recentlyBusy.set(href, { status, until: Date.now() + MIN_VISIBLE_MS });
-  const remainingMs = (recentlyBusy.get(href)?.until ?? 0) - Date.now();
+function keepVisible(key, status) {
+  if (status.isBusy) recentlyBusy.set(key, { status, until: Date.now() + MIN_VISIBLE_MS });
+  const remainingMs = (recentlyBusy.get(key)?.until ?? 0) - Date.now();
   if (status.isBusy || status.health === "failed" || remainingMs <= 0) return status;
   setTimeout(requestRender, remainingMs + 10);
-  return recentlyBusy.get(href).status;
+  return recentlyBusy.get(key).status;
 }
 
 // The functions of one device share a line.
@@ -105,9 +106,9 @@ function groupFunctions(cards) {
 }
 
 export function renderPorts({ host }, models) {
-  const text = byId("port-filter").value.trim().toLowerCase();
-  const onlyProblems = byId("only-problems").checked;
-  const shown = models.filter((model) => (!onlyProblems || model.health !== "healthy") && searchText(model).includes(text));
+  const shown = models
+    .filter((model) => !getFilter("problems") || model.health !== "healthy")
+    .filter((model) => matchesFilter("ports", listTexts(model)));
   renderList(byId("port-rows"), shown, buildRow);
 
   const { read_at: readAt, counting_since: countingSince } = getHost(host) ?? {};
@@ -126,8 +127,9 @@ export function renderPorts({ host }, models) {
   setText(byId("no-ports"), shown.length ? "" : emptyText);
 }
 
-const searchText = ({ name, address, label, devices }) =>
-  [name, address, label, ...devices.flatMap(({ title, details }) => [title, details])].join(" ").toLowerCase();
+function listTexts({ name, functions, label, reason, link, devices }) {
+  return [name, ...functions, label, reason, link, ...devices.flatMap(({ title, details }) => [title, details])];
+}
 
 function buildRow(model) {
   const name = anchor(model.href, element("b", "", model.name), element("small", "", model.address));

@@ -1,4 +1,4 @@
-// The browser's copy of the server's view state, the selection in the URL, and names derived from both.
+// The browser's copy of the server's view state, and the names derived from it.
 
 const EVENTS_AHEAD_OF_PORTS_MS = 5000;
 const CAUSE_LABELS = {
@@ -19,9 +19,16 @@ export const HEALTH_BEST_TO_WORST = ["healthy", "degraded", "unknown", "failed"]
 export const items = new Map(); // "kind/host/name" → item
 // `lastMessageAt` is null until the server has sent anything. After `loadingUntil`, missing data are a problem.
 export const server = { hosts: [], token: "", buttons: [], connected: false, lastMessageAt: null, loadingUntil: 0 };
+let clockOffset_s = 0;
+
+// The server's monotonic clock, by which all ages are measured.
+export const serverTime = () => Date.now() / 1000 + clockOffset_s;
+export function setServerTime(seconds) {
+  clockOffset_s = seconds - Date.now() / 1000;
+}
 
 export function storeItem(name, item) {
-  items.set(name, { ...item, receivedAt: Date.now() });
+  items.set(name, { ...item, id: name.split("/")[2], receivedAt: Date.now() });
 }
 
 export const listItems = (kind, host) =>
@@ -34,9 +41,10 @@ export const newestFirst = (a, b) => new Date(b.at) - new Date(a.at);
 export const listLeases = (host) =>
   listItems("story", host).sort((a, b) => new Date(b.started_at) - new Date(a.started_at));
 
-// Without a connection, nothing that the server last sent is known to be true.
-export const hostHealth = (host) => (server.connected && getHost(host)?.health) || "unknown";
-export const arePortsStale = (host) => !server.connected || getHost(host)?.stale_reason !== null;
+// The seconds until the last reading of a host is too old. This needs no message, so it holds if the server hangs.
+export const secondsUntilOverdue = (host) => (getHost(host)?.current_until ?? Infinity) - serverTime();
+export const isOverdue = (host) => secondsUntilOverdue(host) <= 0;
+export const arePortsStale = (host) => !server.connected || isOverdue(host) || getHost(host)?.stale_reason !== null;
 
 // The status of the overview, whose items have no host in their names. Undefined if the server has only one host.
 export const getOverview = () => items.get("overview//");
@@ -60,37 +68,25 @@ export const countByHealth = (summaries) =>
     .filter(([, count]) => count)
     .reverse();
 
-// Return the host to show, or "" for the overview.
-function selectHost(named) {
-  if (!getOverview()) return server.hosts.includes(named) ? named : (server.hosts[0] ?? "");
-  const hosts = listItems("summary", "").map((summary) => summary.host);
-  if (hosts.includes(named) || (!hosts.length && getOverview().stale_reason)) return named;
-  return !named && hosts.length === 1 ? hosts[0] : "";
-}
+// Return the port of an address: itself, or the port above the device.
+export const portOf = (host, address) =>
+  getPort(host, address) ?? listPorts(host).find((port) => port.cards.some((card) => card.function === address));
 
-// The URL is `#host/port`, `#host/lease` or `#host/trace`, so that it can be shared.
-export function getSelection() {
-  const [named, target = ""] = location.hash.slice(1).split("/", 2);
-  const isPort = target.includes(":");
-  const host = selectHost(named);
-  return {
-    host,
-    missing: host ? "" : named,
-    port: isPort ? target : "",
-    lease: isPort ? "" : target,
-  };
-}
-export const urlOf = (host, target = "") => `#${host}/${target}`;
-
-// An event or a finding can also have the address of a device, which is then named after its kind.
 export function portName(host, address) {
-  const port = getPort(host, address);
-  if (port) return (port.slot ?? null) === null ? `Port ${address}` : `Slot ${port.slot}`;
-  const card = listPorts(host)
-    .flatMap((above) => above.cards)
-    .find((below) => below.function === address);
-  return card ? `${card.kind} ${address}` : address;
+  const port = portOf(host, address);
+  if (!port) return address;
+  return (port.slot ?? null) === null ? `Port ${port.port}` : `Slot ${port.slot}`;
 }
+
+// Describe the device that an event at an address was about. The card that is there now may be another.
+export function describePastDevice(host, address, { function: known, kind, is_latest: isLatest }) {
+  const cards = portOf(host, address)?.cards ?? [];
+  const wanted = known ?? (getPort(host, address) ? cards[0]?.function : address);
+  const card = isLatest ? cards.find((card) => card.function === wanted) : undefined;
+  if (!known && !card) return address;
+  return [wanted, kind || card?.kind, ...(card?.names ?? [])].filter(Boolean).join(" ");
+}
+
 export const causeLabel = (lease) => CAUSE_LABELS[lease.cause] ?? "Lease";
 export const isRecovery = (lease) => RECOVERY_CAUSES.includes(lease.cause);
 

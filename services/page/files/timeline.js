@@ -1,10 +1,13 @@
-// The details of one lease: its milestones, the lanes of `holdfast timeline`, the lines of `holdfast logs`, and findings.
+// The selected event. A lease has its milestones, the lanes of `holdfast timeline` and the lines of `holdfast logs`.
 
-import { byId, capitalize, element, formatDate, formatDuration, renderList, setText, withCode } from "./dom.js";
+import { byId, capitalize, element, formatDate, formatDuration, renderList, setText } from "./dom.js";
 import { describeOutcome } from "./events.js";
-import { arePortsStale, causeLabel, getLease, isLeaseOpen, listItems, listLeases } from "./state.js";
-import { portName, requestRender } from "./state.js";
+import { request } from "./requests.js";
+import { notePortOfLease } from "./selection.js";
+import { arePortsStale, causeLabel, describePastDevice, isLeaseOpen, portName, requestRender } from "./state.js";
 
+const FETCH_TIMEOUT_S = 30;
+const RETRY_MS = 5000;
 const MIN_FETCH_INTERVAL_MS = 250;
 const AXIS_STEPS = 4;
 const LANE_STYLES = [
@@ -36,24 +39,28 @@ let isFetching = false;
 let requested = ""; // the lease and the number of its events at the last fetch
 let details = null; // the server's last response: `key`, and either the history or `error`
 
-addEventListener("reconnect", () => {
+function fetchAgain() {
   requested = "";
-});
+}
+addEventListener("reconnect", fetchAgain);
 
-// Return the lease in the URL, or else the newest one of the selected port or of the host.
-export function findShownLease({ host, port, lease }) {
-  if (lease) return getLease(host, lease) ?? findLeaseOfTrace(host, lease) ?? { lease, event_count: 0 };
-  return listLeases(host).find((summary) => !port || summary.port === port);
+// Return whether the section is complete, so that its position is final.
+export function renderTimeline(selection) {
+  byId("timeline").hidden = !selection.eventId;
+  if (selection.lease) return renderLease(selection);
+  const { host, port, error } = selection;
+  const title = error ? `${error.error} at ${portName(host, port)}` : "This error is not among the recent events";
+  setText(byId("timeline-title"), title);
+  const device = error && describePastDevice(host, error.function ?? error.port, error.device);
+  const notes = error ? [formatDate(error.at), device, error.outcome] : ["holdfast history lists the older ones"];
+  setText(byId("timeline-note"), notes.join(" · "));
+  renderMilestones({});
+  renderLanes(null);
+  byId("log-lines").hidden = true;
+  return Boolean(error);
 }
 
-function findLeaseOfTrace(host, traceId) {
-  const leases = listLeases(host).filter((summary) => summary.trace_id === traceId);
-  return leases.find((summary) => summary.cause !== "slot") ?? leases[0];
-}
-
-export function renderTimeline({ host }, lease) {
-  byId("timeline").hidden = !lease;
-  if (!lease) return;
+function renderLease({ host, lease }) {
   const key = `${host}/${lease.lease}`;
   if (requested !== `${key}/${lease.event_count}`) fetchDetails(host, lease, key);
   const current = details?.key === key ? details : null;
@@ -77,6 +84,7 @@ export function renderTimeline({ host }, lease) {
   renderList(byId("log-lines").lastChild, history?.lines ?? [], ({ since_s, service, text }) =>
     element("li", "", element("small", "", `+${since_s.toFixed(3)} s`), element("small", "", service), element("span", "", text)),
   );
+  return Boolean(current);
 }
 
 async function fetchDetails(host, lease, key) {
@@ -84,11 +92,12 @@ async function fetchDetails(host, lease, key) {
   isFetching = true;
   requested = `${key}/${lease.event_count}`;
   try {
-    const response = await fetch(`${location.origin}/story?${new URLSearchParams({ host, lease: lease.lease })}`);
-    const body = await response.json();
-    details = response.ok ? { key, ...body, startedAt: performance.now() - 1000 * body.now_s } : { key, error: body.error };
+    const { body } = await request(`/story?${new URLSearchParams({ host, lease: lease.lease })}`, FETCH_TIMEOUT_S);
+    details = { key, ...body, startedAt: performance.now() - 1000 * body.now_s };
+    notePortOfLease(host, lease.lease, body.port);
   } catch (error) {
     details = { key, error: error.message };
+    setTimeout(fetchAgain, RETRY_MS);
   }
   requestRender();
   setTimeout(() => {
@@ -143,27 +152,5 @@ function buildLane({ name, bars, result }, length_s, port) {
     element("span", "label", laneLabel(name, port)),
     element("div", "track", ...marks),
     element("span", "result", result.replace(/(\d m?s|not ended) (?!so far)/g, "$1, ")),
-  );
-}
-
-// A finding belongs to the last lease that its port had at that time. Show those of the shown lease, and those of none.
-export function renderFindings({ host, port }, shownLease) {
-  const leases = listLeases(host);
-  const findings = new Map();
-  for (const finding of listItems("finding", host)) {
-    const lease = leases.find((summary) => summary.port === finding.port && summary.started_at <= finding.at);
-    if (lease ? lease.lease === shownLease?.lease : !port || port === finding.port)
-      findings.set(`${finding.port} ${finding.title}`, finding);
-  }
-  byId("findings").hidden = !findings.size;
-  renderList(byId("findings").querySelector("div"), [...findings.values()].reverse(), (finding) =>
-    element(
-      "article",
-      "",
-      element("h3", "", `${portName(host, finding.port)}: ${finding.title}`),
-      element("small", "", `${formatDate(finding.at)} · ${capitalize(finding.certainty)}`),
-      element("p", "", ...withCode(finding.why)),
-      element("ul", "", ...finding.advice.map((advice) => element("li", "", ...withCode(advice)))),
-    ),
   );
 }

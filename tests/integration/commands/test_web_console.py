@@ -1,6 +1,5 @@
 """The web UI in Chromium, on real processes. With SCREENSHOTS=DIR, each state is also saved as images."""
 
-import contextlib
 import json
 import signal
 import time
@@ -13,8 +12,15 @@ from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.protocol.events import EventType
 from tests import topologies
 from tests.browser import chromium, needs_chromium
-from tests.integration.bench import READY_TIMEOUT_S, make_bench
-from tests.integration.commands.web_console import MARKUP, Console, count_of, port, port_row, text_of
+from tests.integration.commands.web_console import (
+    MARKUP,
+    STORM_RECOVERIES,
+    count_of,
+    port,
+    port_row,
+    start_console,
+    text_of,
+)
 from tests.simulated import on_processes
 from tests.simulation.escalation.rig import SEATS
 
@@ -25,23 +31,10 @@ TOPOLOGY = (
     + topologies.port(6, slot={"number": 6})
     + topologies.card(6, f"{MARKUP}\u202e\x1b")
 )
-STORM_RECOVERIES = 3
 
 
 def card(slot):
     return f"0000:{slot:02x}:00.0"
-
-
-@contextlib.asynccontextmanager
-async def start_console(topology, directory, tab, hosts="lab", **options):
-    page = {"HOLDFAST_PAGE": "127.0.0.1:0", "HOLDFAST_PAGE_BUTTONS": "on", "HOLDFAST_HOSTS": hosts}
-    environment = {"HOLDFAST_STORM_RECOVERIES": str(STORM_RECOVERIES), "HOLDFAST_STORM_S": "3600"}
-    environment["HOLDFAST_UNSTABLE_OUTAGES"] = "100"  # the tests share their cards
-    async with make_bench(
-        topology, directory, environment=environment, service_environments={WEB_UI_PROCESS: page}, **options
-    ) as bench:
-        line = await (await bench.stack.spawn(WEB_UI_PROCESS)).wait_ready(READY_TIMEOUT_S)
-        yield Console(bench, tab, json.loads(line)["url"])
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -87,16 +80,6 @@ async def test_text_from_devices_stays_text(console):
     await console.wait_status(6, "Healthy")
     assert f"{MARKUP}\\u202e\\u001b" in await console.tab.evaluate(f"{port_row(6)}.textContent")
     assert await console.tab.evaluate(count_of("img")) == 0
-
-
-async def test_a_device_is_not_called_a_port(console):
-    await console.open()
-    await console.wait_banner("healthy")
-    names = (
-        f"import('./state.js').then((state) => ['{port(1)}', '{card(1)}', '{card(9)}']"
-        ".map((address) => state.portName('lab', address)))"
-    )
-    assert await console.tab.evaluate(names) == ["Slot 1", f"NVMe drive {card(1)}", card(9)]
 
 
 async def test_recovery_is_shown_until_the_device_is_kept(console):
@@ -275,28 +258,14 @@ async def test_banner_reports_a_full_disk(tab, tmp_path, disk, record_property):
 
 
 async def test_lost_connection_recovers_without_a_reload(console):
-    stack = console.bench.stack
     await console.open()
     await console.wait_banner("healthy")
     await console.tab.evaluate("window.notReloaded = true")
-    await stack.processes[WEB_UI_PROCESS].stop(READY_TIMEOUT_S)
+    await console.stop_server()
     await console.wait_banner("unknown", "no connection")
-    stack.service_environments[WEB_UI_PROCESS]["HOLDFAST_PAGE"] = console.url.removeprefix("http://")
-    await stack.restart(WEB_UI_PROCESS)
+    await console.restart_server()
     await console.wait_banner("healthy")
     assert await console.tab.evaluate("window.notReloaded")
-
-
-async def test_explain_button_shows_the_report(console):
-    await console.open()
-    await console.enter(
-        "#log", "[ 12.345678] pcieport 0000:00:1c.0: AER: Uncorrected (Fatal) error received: 0000:01:00.0"
-    )
-    # The report's frame is sandboxed, so the page cannot read it. test_web_ui.py checks its content.
-    await console.tab.evaluate("document.querySelector('iframe').onload = () => { window.reportLoaded = true; }")
-    await console.press("Explain")
-    await console.tab.wait_until("window.reportLoaded && document.querySelector('iframe').checkVisibility()")
-    assert not console.tab.problems  # Chromium logs a response that is not successful
 
 
 async def test_oversized_log_gets_a_message(console):

@@ -1,9 +1,14 @@
 """A browser tab on the web UI, and JavaScript expressions that read it."""
 
+import contextlib
 import json
 import os
 from pathlib import Path
 
+from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
+from tests.integration.bench import READY_TIMEOUT_S, make_bench
+
+STORM_RECOVERIES = 3
 MARKUP = "<img src=x onerror=document.title='owned'>"
 
 
@@ -20,7 +25,11 @@ def count_of(selector):
 
 
 def port_row(slot):
-    return f"""document.querySelector('.port:has(a[href$="/{port(slot)}"])')"""
+    return f"""document.querySelector('.port:has(a[href*="/{port(slot) if isinstance(slot, int) else slot}"])')"""
+
+
+def texts_of(selector):
+    return f"[...document.querySelectorAll('{selector}')].map((item) => item.textContent)"
 
 
 class Console:
@@ -44,7 +53,20 @@ class Console:
 
     async def press(self, label):
         button = f"[...document.querySelectorAll('button')].find((item) => item.textContent === '{label}')"
-        await self.tab.wait_until(f"{button}?.checkVisibility() && !{button}.disabled && ({button}.click(), true)")
+        await self.tab.wait_until(
+            f"{button}?.checkVisibility() && !{button}.disabled && ({button}.focus(), {button}.click(), true)"
+        )
+
+    async def click(self, link):
+        await self.tab.wait_until(f"{link} && ({link}.click(), true)")
+
+    async def stop_server(self):
+        await self.bench.stack.processes[WEB_UI_PROCESS].stop(READY_TIMEOUT_S)
+
+    async def restart_server(self, **environment):
+        stack = self.bench.stack
+        stack.service_environments[WEB_UI_PROCESS] |= {"HOLDFAST_PAGE": self.url.removeprefix("http://"), **environment}
+        await stack.restart(WEB_UI_PROCESS)
 
     async def enter(self, selector, value):
         await self.tab.evaluate(
@@ -62,3 +84,15 @@ class Console:
             if directory := os.environ.get("SCREENSHOTS"):
                 await self.tab.screenshot(Path(directory, f"{name}-{width}-{scheme}.png"), full_page=full_page)
         assert not self.tab.problems
+
+
+@contextlib.asynccontextmanager
+async def start_console(topology, directory, tab, hosts="lab", storm_recoveries=STORM_RECOVERIES, **options):
+    page = {"HOLDFAST_PAGE": "127.0.0.1:0", "HOLDFAST_PAGE_BUTTONS": "on", "HOLDFAST_HOSTS": hosts}
+    environment = {"HOLDFAST_STORM_RECOVERIES": str(storm_recoveries), "HOLDFAST_STORM_S": "3600"}
+    environment["HOLDFAST_UNSTABLE_OUTAGES"] = "1000"  # the tests share their cards
+    async with make_bench(
+        topology, directory, environment=environment, service_environments={WEB_UI_PROCESS: page}, **options
+    ) as bench:
+        line = await (await bench.stack.spawn(WEB_UI_PROCESS)).wait_ready(READY_TIMEOUT_S)
+        yield Console(bench, tab, json.loads(line)["url"])

@@ -1,0 +1,229 @@
+"""In the web UI, the lists, the timeline, the findings, the buttons and the URL follow from one selection."""
+
+import json
+import random
+
+import pytest
+import pytest_asyncio
+
+from holdfast.shared.examples import DATA_DIRECTORY
+from holdfast.shared.protocol.events import EventType
+from tests.browser import chromium, needs_chromium
+from tests.integration.commands.web_console import count_of, port_row, start_console, text_of, texts_of
+from tests.simulated import on_processes
+
+pytestmark = [on_processes("module"), needs_chromium]
+
+TOPOLOGY = (DATA_DIRECTORY / "lab.toml").read_text()
+SLOT_1, SLOT_2, SLOT_3, SLOT_4 = (f"0000:02:0{number}.0" for number in range(4))
+SLOT_41, SLOT_42, ABOVE_SWITCH, ON_BOARD = "0000:00:02.0", "0000:00:03.0", "0000:00:01.0", "0000:00:1c.0"
+BUTTONS = texts_of("#buttons button:enabled")
+RESULT = text_of("#button-result")
+TIMELINE_IN_VIEW = (
+    "(({top}) => top > 0 && top < innerHeight)(document.querySelector('#timeline-title').getBoundingClientRect())"
+)
+
+
+def event_link(text):
+    rows = "[...document.querySelectorAll('.event')]"
+    return f"{rows}.find((row) => row.textContent.includes('{text}'))?.querySelector('a')"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def tab():
+    async with chromium() as opened:
+        await opened.set_viewport(1280, height=700)
+        yield opened
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def console(tmp_path, tab):
+    async with start_console(TOPOLOGY, tmp_path, tab, storm_recoveries=1000) as started:
+        await started.open()
+        await started.wait_banner("healthy")
+        yield started
+
+
+async def recover(console, card):
+    since = console.bench.mark()
+    await console.bench.inject("error", card, names=["MalfTLP"])
+    return (await console.bench.wait_event(EventType.RECOVERY_CLOSED, since=since)).lease
+
+
+async def select_port(console, port):
+    await console.click(f"{port_row(port)}?.querySelector('a')")
+    await console.tab.wait_until(f"{port_row(port)}.classList.contains('selected')")
+
+
+async def test_a_click_on_an_event_keeps_its_port_for_the_list_and_the_buttons(console):
+    await recover(console, "3b:00.0")
+    await select_port(console, SLOT_3)
+    await console.press("Inject fatal error")
+    await console.click(event_link("Device kept"))
+    await console.tab.wait_until(f"{TIMELINE_IN_VIEW} && {count_of('.event')} === 1")
+    await console.press("Pull the card")
+    removal = await console.bench.wait_event(EventType.DEVICE_REMOVED)
+    assert str(removal.port) == SLOT_3
+
+
+async def test_an_old_event_stays_with_the_card_that_it_was_about(console):
+    await recover(console, "5e:00.0")
+    await select_port(console, SLOT_42)
+    await console.tab.wait_until(f"{text_of('#findings')}.includes('accelerator')")
+    await console.press("Pull the card")
+    await console.bench.wait_event(EventType.DEVICE_REMOVED, SLOT_42)
+    await console.bench.inject("insert", SLOT_42, card={"0": {"vendor": 0x15B3, "class": 0x020000}})
+    await console.tab.wait_until(f"{count_of('.event')} === 3 && {text_of('.event')}.includes('Device added')")
+    await console.wait_status(SLOT_42, "Healthy")
+    added, removed, error = await console.tab.evaluate(texts_of(".event .device"))
+    assert ["accelerator" in text for text in (added, removed, error)] == [False, True, True]
+    assert "accelerator" in await console.tab.evaluate(text_of("#findings"))
+    assert await console.tab.evaluate(f"{port_row(SLOT_42)}.querySelector('[data-label=Fatal]').textContent") == "0"
+
+
+async def test_every_button_that_is_offered_works(console):
+    await console.bench.stack.run_command("power", "off", SLOT_1, "--yes")
+    expected = {
+        ON_BOARD: ["Inject fatal error", "Reset", "Link down, held"],
+        ABOVE_SWITCH: ["Inject fatal error", "Link down, held"],
+        SLOT_1: ["Power on"],
+        SLOT_4: ["Insert the card"],
+    }
+    for port, labels in expected.items():
+        await select_port(console, port)
+        for label in labels:
+            await console.tab.wait_until(
+                f"{BUTTONS}.slice(0, {len(labels) + (port != SLOT_1)}).join() === '{','.join(labels)}'"
+            )
+            await console.press(label)
+            await console.tab.wait_until(f"{RESULT}.startsWith('$')")
+            assert "exit code" not in await console.tab.evaluate(RESULT)
+            assert await console.tab.evaluate("document.querySelector('#simulator').contains(document.activeElement)")
+        await console.wait_status(port, "Healthy")
+    await console.wait_banner("healthy")
+
+
+async def test_the_findings_are_those_of_the_selected_port(console):
+    for card in ("03:00.0", "04:00.0", "3b:00.0"):
+        await recover(console, card)
+    await console.bench.stack.run_command("hold", "05:00.0", "--", "true")
+    await console.tab.wait_until(f"{text_of('#timeline-title')}.includes('Hold at Slot 3')")
+    assert not await console.tab.evaluate("document.querySelector('#findings').checkVisibility()")
+    for port, name in ((SLOT_1, "Slot 1:"), (SLOT_41, "Slot 41:")):
+        await select_port(console, port)
+        titles = await console.tab.wait_until(f"{count_of('#findings h3')} && {texts_of('#findings h3')}")
+        assert all(title.startswith(name) for title in titles)
+
+
+async def test_an_error_without_an_operation_can_be_selected(console):
+    await recover(console, "04:00.0")
+    await console.bench.inject("error", "04:00.0", names=["BadTLP"])
+    await select_port(console, SLOT_2)
+    await console.click(event_link("BadTLP"))
+    shown = f"{text_of('#timeline-title')} === 'Correctable: BadTLP at Slot 2' && !{count_of('.lane')}"
+    await console.tab.wait_until(shown)
+    await console.open(await console.tab.evaluate("location.hash.slice(1)"))
+    await console.tab.wait_until(f"{shown} && {TIMELINE_IN_VIEW}")
+
+
+async def test_the_url_names_the_operation_that_is_shown(console):
+    lease = await recover(console, "04:00.0")
+    await console.tab.wait_until(f"location.hash.endsWith('{lease}')")
+    link = await console.tab.evaluate("location.hash.slice(1)")
+    later = await recover(console, "3b:00.0")
+    await console.tab.wait_until(f"location.hash.endsWith('{later}')")
+    await console.open(link)
+    await console.tab.wait_until(f"{text_of('#timeline')}.includes('{lease}') && {TIMELINE_IN_VIEW}")
+    assert await console.tab.evaluate(text_of("#simulator-title")) == "Try it: Slot 2, NVMe drive"
+
+
+async def test_a_link_outlasts_the_list_of_events(console):
+    lease = await recover(console, "04:00.0")
+    for _ in range(100):
+        await recover(console, "3b:00.0")
+    await console.open(f"lab/{lease}")
+    await console.tab.wait_until(f"{count_of('.lane.mask')} && {text_of('#simulator-title')}.includes('Slot 2')")
+    assert await console.tab.evaluate(count_of(".event")) == 100
+
+
+async def test_a_filter_matches_whatever_a_row_shows(console):
+    await recover(console, "04:00.0")
+    await recover(console, "5e:00.0")
+    await console.bench.inject("error", "3b:00.0", names=["BadTLP"])
+    await console.tab.wait_until(f"{count_of('.event')} === 3")
+    for text, name in {"warning": "Slot 41", "nvme kept": "Slot 2", SLOT_42: "Slot 42", "SLOT  2": "Slot 2"}.items():
+        await console.enter("#event-filter", text)
+        await console.tab.wait_until(f"{count_of('.event')} === 1 && {text_of('.event .device')}.startsWith('{name}')")
+    for text, name in {"3b:00.1": "Slot 41", "xocl 10ee": "Slot 42"}.items():
+        await console.enter("#port-filter", text)
+        await console.tab.wait_until(f"{count_of('.port')} === 1 && {text_of('.port b')} === '{name}'")
+
+
+VIEW = (
+    "JSON.stringify([location.hash, "
+    + ", ".join(
+        map(
+            texts_of,
+            (".port b", ".port.selected b", ".event", ".event.selected", "#simulator-title", "#buttons button"),
+        )
+    )
+    + ", ...['timeline', 'findings'].map((id) => document.getElementById(id)).map((box) => box.hidden || "
+    "[...box.querySelectorAll('h2, h3, #timeline-note')].map((item) => item.textContent)), "
+    "[...document.querySelectorAll('#host-view input, #host-view select')].map((box) => [box.value, box.checked])])"
+)
+FILTERS = {
+    "#port-filter": ["", "", "nvme", "slot 4"],
+    "#event-filter": ["", "", "kept", "a&b?c/d"],
+    "#min-severity": ["", "warning", "error"],
+    "#only-problems": [False, False, False, True],
+}
+
+
+async def press_and_check_target(console, rng):
+    tab = console.tab
+    if not (labels := [label for label in await tab.evaluate(BUTTONS) if "Link down" not in label]):
+        return
+    name = (await tab.evaluate(text_of("#simulator-title"))).removeprefix("Try it: ").partition(",")[0]
+    ports = await tab.evaluate("import('/state.js').then((state) => state.listPorts('lab'))")
+    (port,) = [row for row in ports if name in {f"Slot {row['slot']}", f"Port {row['port']}"}]
+    await console.press(rng.choice(labels))
+    result = await tab.wait_until(f"{RESULT}.startsWith('$') && {RESULT}")
+    addresses = {port["port"], *(card["function"] for card in port["cards"])}
+    assert addresses & {*result.partition(": ")[0].split()}, result
+    assert "exit code" not in result
+
+
+async def wait_until_settled(console):
+    """Return the view once the host is idle, and the page has not changed for a second."""
+    while True:
+        before = await console.tab.evaluate(VIEW)
+        await console.tab.evaluate("new Promise((done) => setTimeout(done, 1000))")
+        if not (await console.bench.leases()).leases and before == await console.tab.evaluate(VIEW):
+            return before
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(1, 8))])
+async def test_random_clicks_act_on_the_shown_card_and_survive_a_reload(console, seed):
+    rng, tab = random.Random(seed), console.tab  # noqa: S311
+    for step in rng.choices(["port", "event", "filter", "button", "error", "back"], [3, 3, 2, 4, 2, 1], k=24):
+        if step in {"port", "event"}:
+            links = f"document.querySelectorAll('.{step} a')"
+            await tab.evaluate(f"{links}[{rng.randrange(1000)} % {links}.length]?.click()")
+        elif step == "filter":
+            field = rng.choice(list(FILTERS))
+            await console.enter(field, rng.choice(FILTERS[field]))
+        elif step == "button":
+            await press_and_check_target(console, rng)
+        elif step == "error":
+            await console.bench.inject("error", "7f:00.0", names=[rng.choice(["BadTLP", "MalfTLP"])])
+        else:
+            await tab.evaluate("navigation.canGoBack && history.back()")
+        view = await wait_until_settled(console)
+        _, _, selected, *_ = json.loads(view)
+        title = await tab.evaluate(text_of("#simulator-title"))
+        assert all(f"{title},".startswith(f"Try it: {name},") for name in selected)
+        if rng.random() < 0.4:
+            await console.open(await tab.evaluate("location.hash.slice(1)"))
+            await console.tab.wait_until("!document.body.classList.contains('loading')")
+            assert json.loads(await wait_until_settled(console)) == json.loads(view)
+    assert not tab.problems

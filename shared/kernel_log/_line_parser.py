@@ -113,8 +113,10 @@ def _build_prefilter(classifier: LineClassifier | None) -> Prefilter:
 
 
 def has_prefix(parsed: ParsedLine, body: str) -> bool:
-    """Return whether a line starts with a driver prefix, even if the prefilter has rejected it."""
-    return split_prefix(body) is not None if parsed.has_prefix is None else parsed.has_prefix
+    """Return whether a line starts with a prefix or a tag, even if the prefilter has rejected it."""
+    if parsed.has_prefix is not None:
+        return parsed.has_prefix
+    return PROGRAM_TAG_REGEX.match(body) is not None or split_prefix(body) is not None
 
 
 def parse_unfiltered(body: str, classifier: LineClassifier | None, *, is_plain: bool = False) -> ParsedLine:
@@ -131,7 +133,7 @@ def parse_unfiltered(body: str, classifier: LineClassifier | None, *, is_plain: 
 
 def _match_patterns(body: str, classifier: LineClassifier | None) -> ParsedLine:
     if PROGRAM_TAG_REGEX.match(body):
-        return _REJECTED_LINE
+        return ParsedLine(has_prefix=True)
     line = event = remark = None
     try:
         line = split_prefix(body)

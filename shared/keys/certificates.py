@@ -1,13 +1,16 @@
 """Create the CA and the certificate of the NATS servers, which also authenticates them to each other.
 
-Clients authenticate with NKeys, so the CA signs only server certificates.
+Clients authenticate with NKeys, so the CA signs only server certificates. A user's own CA can issue one instead.
 """
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import ipaddress
+import ssl
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from cryptography import x509
@@ -20,6 +23,8 @@ CA_VALIDITY_DAYS: Final = 3650
 # The clock may be ahead when a certificate is made, as at a first boot. A later start date would protect nothing.
 _VALID_FROM: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
+_CA_NAME: Final = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Holdfast")])
+_SERVER_NAME: Final = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "NATS server of Holdfast")])
 
 
 class CertificateWithKey(NamedTuple):
@@ -55,11 +60,7 @@ class CertificateWithKey(NamedTuple):
     @property
     def subject_alt_names(self) -> tuple[str, ...]:
         """The DNS names and IP addresses that the certificate is valid for."""
-        try:
-            alt_names = self.certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        except x509.ExtensionNotFound:
-            return ()
-        return tuple(str(name.value) for name in alt_names)
+        return list_alt_names(self.certificate)
 
     def expires_within(self, margin: dt.timedelta, now: dt.datetime) -> bool:
         """Return whether the certificate has expired or expires within `margin`."""
@@ -78,10 +79,51 @@ class CertificateWithKey(NamedTuple):
         return True
 
 
+def list_alt_names(certificate: x509.Certificate) -> tuple[str, ...]:
+    """Return the DNS names and IP addresses that a certificate is valid for."""
+    try:
+        alt_names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return ()
+    return tuple(str(name.value) for name in alt_names)
+
+
+def read_foreign_certificate(file: Path) -> x509.Certificate | None:
+    """Return the first certificate of a PEM file, or None if it has none or Holdfast has made it. Raises OSError."""
+    try:
+        certificate = x509.load_pem_x509_certificate(file.read_bytes())
+    except (FileNotFoundError, ValueError):
+        return None
+    return None if certificate.subject in {_CA_NAME, _SERVER_NAME} else certificate
+
+
+def find_handshake_problem(ca: Path, certificate: Path, key: Path) -> str | None:
+    """Return why a client that trusts `ca` would reject a server with these files, apart from its name, or None."""
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        server_context.load_cert_chain(certificate, key, password="")
+    except OSError:
+        return f"{key.name} is missing, is encrypted, or is not the key of {certificate.name}"
+    try:
+        client_context = ssl.create_default_context(cafile=ca)
+    except OSError:
+        return f"{ca.name} is missing, or has no certificate in PEM format"
+    client_context.check_hostname = False
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = client_context.wrap_bio(to_client, to_server)
+    server = server_context.wrap_bio(to_server, to_client, server_side=True)
+    try:
+        for side in (client, server, client):  # the hello, the server's certificate, and its verification
+            with contextlib.suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLCertVerificationError as error:
+        return f"a client with {ca.name} would reject {certificate.name}: {error.verify_message}"
+    return None
+
+
 def create_ca(now: dt.datetime, days: int = CA_VALIDITY_DAYS) -> CertificateWithKey:
     """Create a self-signed CA."""
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Holdfast")])
-    return _sign_ca(name, ec.generate_private_key(ec.SECP256R1()), now, days)
+    return _sign_ca(_CA_NAME, ec.generate_private_key(ec.SECP256R1()), now, days)
 
 
 def renew_ca(ca: CertificateWithKey, now: dt.datetime) -> CertificateWithKey:
@@ -112,11 +154,10 @@ def create_server_certificate(
     """
     key = ec.generate_private_key(ec.SECP256R1())
     all_names = tuple(dict.fromkeys((*names, *_LOOPBACK_NAMES)))
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "NATS server of Holdfast")])
     key_usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
     issuer = ca.key.public_key()
     certificate = (
-        _make_certificate_builder(name, ca.certificate.subject, key, now, days)
+        _make_certificate_builder(_SERVER_NAME, ca.certificate.subject, key, now, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.SubjectAlternativeName([_to_general_name(alias) for alias in all_names]), critical=False)
         .add_extension(key_usage, critical=False)

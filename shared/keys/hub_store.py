@@ -12,7 +12,6 @@ import contextlib
 import datetime as dt
 import fcntl
 import os
-import secrets
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -34,7 +33,6 @@ _STATE_FILE_NAME: Final = "hub.json"
 _SERVER_DIRECTORY_MODE: Final = 0o755  # the server runs as another user, and sees only this directory
 _CLOCK_TOLERANCE: Final = dt.timedelta(days=2)  # a host whose clock is hours off must still connect, and be reported
 _CA_VALIDITY_DAYS: Final = 40 * 365  # it is in the credential of every host, so it cannot be renewed
-_PASSWORD_BYTES: Final = 12
 
 
 def is_hub_directory(directory: Path) -> bool:
@@ -108,7 +106,7 @@ def write_hub(directory: Path, hub: Hub, now: dt.datetime, days: int = certifica
             directory / store.CA_FILE_NAMES[1]: (ca.key_pem, private),
             directory / store.CA_FILE_NAMES[0]: (ca.certificate_pem, mounted),
             **{directory / name: (content, mounted) for name, content in key_files.render_all(people).items()},
-            password: (password.read_bytes() if password.exists() else _make_password(), mounted),
+            password: (password.read_bytes() if password.exists() else store.make_password() + b"\n", mounted),
             directory / SETTINGS_FILE_NAME: (_render_settings(directory, hub), mounted),
             server_directory / store.CA_FILE_NAMES[0]: (ca.certificate_pem, mounted),
             server_directory / store.SERVER_CERTIFICATE_FILE_NAMES[1]: (server.key_pem, mounted),
@@ -128,10 +126,6 @@ def _delete_revoked_keys(directory: Path, hub: Hub) -> None:
             if key in hub.revoked_keys:
                 for file_name in key_files.render(name, b""):
                     (directory / file_name).unlink(missing_ok=True)
-
-
-def _make_password() -> bytes:
-    return f"{secrets.token_urlsafe(_PASSWORD_BYTES)}\n".encode()
 
 
 def _render_settings(directory: Path, hub: Hub) -> bytes:

@@ -1,15 +1,17 @@
 """Read, complete and write a key directory, in such a way that a retry can finish after a crash.
 
     ca.pem  ca-key.pem           the CA; its key is needed only to reissue the server certificate
-    server.pem  server-key.pem   for the NATS servers
+    server.pem  server-key.pem   for the NATS servers; if the user's own CA has issued it, no certificate is replaced
     users.conf                   for the NATS servers: the public key and permissions of each user
     <user>.nk                    a user's NKey seed; <user>-<host>.nk for one host, <user>-<name>.nk for one person
+    admin.nk                     the only key that may change the event stream
     page.password                the password of the web UI
     link.json                    the link to a hub, if the host has joined one
 
 Each file is replaced atomically. users.conf is written last, so it never lists a key that does not exist.
 """
 
+import codecs
 import contextlib
 import datetime as dt
 import os
@@ -19,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from cryptography import x509
 
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.files.atomic_file import replace_file
@@ -40,13 +43,13 @@ from .link import HubLink
 
 CA_FILE_NAMES: Final = ("ca.pem", "ca-key.pem")
 SERVER_CERTIFICATE_FILE_NAMES: Final = ("server.pem", "server-key.pem")
+_TLS_FILE_NAMES: Final = (CA_FILE_NAMES[0], *SERVER_CERTIFICATE_FILE_NAMES)  # what the user's own CA provides
+_PEM_FILE_NAMES: Final = frozenset({*CA_FILE_NAMES, *SERVER_CERTIFICATE_FILE_NAMES})
 USERS_FILE_NAME: Final = "users.conf"
 SEED_FILE_SUFFIX: Final = key_files.SEED_FILE_SUFFIX
 LINK_FILE_NAME: Final = "link.json"
 PASSWORD_FILE_NAME: Final = "page.password"  # noqa: S105 - a file name
-_NON_SEED_FILES: Final = frozenset(
-    {*CA_FILE_NAMES, *SERVER_CERTIFICATE_FILE_NAMES, USERS_FILE_NAME, PASSWORD_FILE_NAME, LINK_FILE_NAME}
-)
+_NON_SEED_FILES: Final = _PEM_FILE_NAMES | {USERS_FILE_NAME, PASSWORD_FILE_NAME, LINK_FILE_NAME}
 DEFAULT_VALIDITY_DAYS: Final = 825
 MIN_RENEWAL_MARGIN: Final = dt.timedelta(days=30)
 _GITIGNORE_FILE_NAME: Final = ".gitignore"  # keeps the keys from being committed by accident
@@ -54,6 +57,10 @@ _TEMP_FILE_PREFIX: Final = ".holdfast-keys-"  # a crash may leave such a file be
 DIRECTORY_MODE: Final = 0o700
 PRIVATE_FILE_MODE: Final = 0o600
 _PASSWORD_BYTES: Final = 12
+_FOREIGN_CA_ADVICE: Final = (
+    "With your own CA, put its certificate in ca.pem, the server's certificate and any intermediate ones in "
+    "server.pem, and the server's key in server-key.pem, all in PEM format"
+)
 # World-readable, but only the directory's owner can reach the files. Compose bind-mounts each secret, bypassing the
 # directory, into a container that runs as another user, and neither compose nor the engine changes its mode.
 MOUNTED_FILE_MODE: Final = 0o644
@@ -62,7 +69,8 @@ MOUNTED_FILE_MODE: Final = 0o644
 class KeyDirectoryContents(msgspec.Struct, frozen=True):
     """The contents of a key directory. `ca` and `server` are None if they are missing or invalid.
 
-    `link_problem` says why link.json is not used. If its format is too new, `link` is None.
+    `link_problem` says why link.json is not used. If its format is too new, `link` is None. `foreign` is a server
+    certificate that Holdfast cannot renew, and takes the place of `ca` and `server`.
     """
 
     hosts: tuple[str, ...]
@@ -72,6 +80,17 @@ class KeyDirectoryContents(msgspec.Struct, frozen=True):
     password: bytes = b""
     link: HubLink | None = None
     link_problem: str = ""
+    foreign: x509.Certificate | None = None
+
+    @property
+    def server_certificate(self) -> x509.Certificate | None:
+        """The certificate of the NATS servers, whichever CA has issued it."""
+        return self.foreign or (self.server and self.server.certificate)
+
+    @property
+    def server_names(self) -> tuple[str, ...]:
+        """The DNS names and IP addresses in that certificate."""
+        return () if self.server_certificate is None else certificates.list_alt_names(self.server_certificate)
 
     @property
     def active_link(self) -> HubLink | None:
@@ -115,13 +134,18 @@ def read_keys(directory: Path) -> KeyDirectoryContents:
     hosts = {name.partition("-")[2] for name in seeds if name.startswith(per_host)}
     ca = read_certificate_pair(directory, CA_FILE_NAMES)
     server = read_certificate_pair(directory, SERVER_CERTIFICATE_FILE_NAMES)
-    if ca is not None and server is not None and not ca.is_issuer_of(server):
-        server = None
+    is_renewable = ca is not None and server is not None and ca.is_issuer_of(server)
     with os_errors_as_usage_errors(directory):
+        server_file = directory / SERVER_CERTIFICATE_FILE_NAMES[0]
+        foreign = None if is_renewable else certificates.read_foreign_certificate(server_file)
         password = (
             (directory / PASSWORD_FILE_NAME).read_bytes().strip() if (directory / PASSWORD_FILE_NAME).exists() else b""
         )
-    return KeyDirectoryContents(tuple(sorted(hosts)), seeds, ca, server, password, *_read_link(directory))
+    if foreign is not None:
+        ca = None
+    if not is_renewable:
+        server = None
+    return KeyDirectoryContents(tuple(sorted(hosts)), seeds, ca, server, password, *_read_link(directory), foreign)
 
 
 def generate_missing_keys(
@@ -129,12 +153,16 @@ def generate_missing_keys(
 ) -> KeyDirectoryContents:
     """Return `existing` plus the missing seeds for `hosts` and a valid server certificate for `names`."""
     hosts = tuple(sorted({*existing.hosts, *hosts}))
-    seeds = {
-        name: existing.seed_by_user.get(name) or new_seed() for name in users.list_users(hosts, existing.seed_by_user)
-    }
+    key_names = users.list_key_names(hosts, existing.seed_by_user)
+    seeds = {name: existing.seed_by_user.get(name) or new_seed() for name in key_names}
+    keys = msgspec.structs.replace(
+        existing, hosts=hosts, seed_by_user=seeds, password=existing.password or make_password()
+    )
+    if existing.foreign is not None:
+        return keys
     ca = existing.ca or certificates.create_ca(now)
     server = existing.server
-    server_names = tuple(dict.fromkeys((*(server.subject_alt_names if server else ()), *names)))
+    server_names = tuple(dict.fromkeys((*existing.server_names, *names)))
     renewal_margin = max(MIN_RENEWAL_MARGIN, dt.timedelta(days=days / 4))  # a running server keeps its old certificate
     # An operator's own CA may have been issued by another, which a self-signed certificate would not replace.
     if ca.is_issuer_of(ca) and (ca.starts_after(now) or ca.expires_within(renewal_margin, now)):
@@ -146,19 +174,34 @@ def generate_missing_keys(
         or server.expires_within(renewal_margin, now)
     ):
         server = certificates.create_server_certificate(ca, server_names, now, days)
-    password = existing.password or secrets.token_urlsafe(_PASSWORD_BYTES).encode()
-    return KeyDirectoryContents(hosts, seeds, ca, server, password, existing.link, existing.link_problem)
+    return msgspec.structs.replace(keys, ca=ca, server=server)
 
 
-def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
-    """Write the files that differ, and delete the seeds of removed users. Return the names of all changed files."""
+def make_password() -> bytes:
+    """Return a new password for the web UI."""
+    return secrets.token_urlsafe(_PASSWORD_BYTES).encode()
+
+
+def _render_certificates(directory: Path, keys: KeyDirectoryContents) -> dict[str, tuple[bytes, int]]:
+    """Return the content and mode of each PEM file that is to be written."""
+    if keys.foreign is not None:  # containers must be able to read them; a link belongs to the tool that renews them
+        files = (directory / name for name in _TLS_FILE_NAMES if not (directory / name).is_symlink())
+        with os_errors_as_usage_errors(directory):
+            return {file.name: (file.read_bytes().removeprefix(codecs.BOM_UTF8), MOUNTED_FILE_MODE) for file in files}
     assert keys.ca is not None
     assert keys.server is not None
-    files = {
+    return {
         CA_FILE_NAMES[1]: (keys.ca.key_pem, PRIVATE_FILE_MODE),
         CA_FILE_NAMES[0]: (keys.ca.certificate_pem, MOUNTED_FILE_MODE),
         SERVER_CERTIFICATE_FILE_NAMES[1]: (keys.server.key_pem, MOUNTED_FILE_MODE),
         SERVER_CERTIFICATE_FILE_NAMES[0]: (keys.server.certificate_pem, MOUNTED_FILE_MODE),
+    }
+
+
+def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
+    """Write the files that differ, and delete the seeds of removed users. Return the names of all changed files."""
+    files = {
+        **_render_certificates(directory, keys),
         **{name: (content, MOUNTED_FILE_MODE) for name, content in key_files.render_all(keys.seed_by_user).items()},
         **({PASSWORD_FILE_NAME: (keys.password + b"\n", MOUNTED_FILE_MODE)} if keys.password else {}),
         **({LINK_FILE_NAME: (msgspec.json.encode(keys.link), PRIVATE_FILE_MODE)} if keys.active_link else {}),
@@ -173,7 +216,7 @@ def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
             write_if_changed(Path(link.ca_file), link.credential.ca.encode(), MOUNTED_FILE_MODE)
         changed = [name for name, (text, mode) in files.items() if write_if_changed(directory / name, text, mode)]
         for name in list_key_files(directory):
-            if name not in files and not (name == LINK_FILE_NAME and keys.link_problem):
+            if name not in {*files, *_PEM_FILE_NAMES} and not (name == LINK_FILE_NAME and keys.link_problem):
                 (directory / name).unlink()
                 changed.append(name)
     return tuple(changed)
@@ -182,10 +225,7 @@ def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
 def ensure_keys(directory: Path, host: str) -> Path:
     """Create any keys that a local NATS server and `host` still lack. Return the directory."""
     existing = read_keys_to_keep(directory, if_missing=True, force=False)
-    names = existing.server.subject_alt_names if existing.server is not None else ()
-    write_keys(
-        directory, generate_missing_keys(existing, (host,), names, DEFAULT_VALIDITY_DAYS, dt.datetime.now(dt.UTC))
-    )
+    write_keys(directory, generate_missing_keys(existing, (host,), (), DEFAULT_VALIDITY_DAYS, dt.datetime.now(dt.UTC)))
     return directory
 
 
@@ -196,29 +236,48 @@ def read_keys_to_keep(directory: Path, *, if_missing: bool, force: bool) -> KeyD
         raise UsageError(f"{directory} is not a key directory: it contains {others[0]}; use an empty or new directory")
     if existing_names and not (if_missing or force):
         raise UsageError(f"{directory} already has keys; --if-missing completes them, --force replaces them")
-    existing = (
-        read_keys(directory) if if_missing else KeyDirectoryContents((), {}, None, None, b"", *_read_link(directory))
-    )
-    if existing.seed_by_user and existing.ca is None:  # every client would need the new CA
-        missing = " and ".join(CA_FILE_NAMES)
-        raise UsageError(f"{directory}: {missing} are missing or do not match; restore them, or use --force")
+    if not if_missing:
+        return KeyDirectoryContents((), {}, None, None, b"", *_read_link(directory))
+    existing = read_keys(directory)
+    if existing.foreign is not None:
+        if problem := _find_foreign_certificate_problem(directory):
+            raise UsageError(f"{directory}: {problem}; nothing was changed. {_FOREIGN_CA_ADVICE}")
+    elif existing.ca is None:
+        with os_errors_as_usage_errors(directory):
+            has_foreign_ca = certificates.read_foreign_certificate(directory / CA_FILE_NAMES[0]) is not None
+        if has_foreign_ca:
+            raise UsageError(f"{directory}: ca.pem is not Holdfast's; nothing was changed. {_FOREIGN_CA_ADVICE}")
+        if existing.seed_by_user:  # every client would need the new CA
+            missing = " and ".join(CA_FILE_NAMES)
+            raise UsageError(f"{directory}: {missing} are missing or do not match; restore them, or use --force")
     return existing
+
+
+def _find_foreign_certificate_problem(directory: Path) -> str | None:
+    return certificates.find_handshake_problem(*(directory / name for name in _TLS_FILE_NAMES))
+
+
+def _list_certificate_problems(directory: Path, keys: KeyDirectoryContents, now: dt.datetime) -> Iterator[str]:
+    if keys.foreign is not None:
+        if problem := _find_foreign_certificate_problem(directory):
+            yield problem
+        return
+    for pair, (name, _) in ((keys.ca, CA_FILE_NAMES), (keys.server, SERVER_CERTIFICATE_FILE_NAMES)):
+        if pair is None:
+            yield f"{name} or its private key is missing, or they do not match"
+        elif pair.expires_within(dt.timedelta(), now):
+            yield f"{name} has expired"
+        elif pair.starts_after(now):
+            yield f"{name} is not valid yet: the clock is wrong, or was when it was made"
 
 
 def find_key_problems(directory: Path, keys: KeyDirectoryContents, now: dt.datetime) -> list[str]:
     """Return one line for each problem that makes these keys unusable."""
-    problems = [
-        f"{name}{SEED_FILE_SUFFIX} is missing" for name in users.list_users(keys.hosts) if name not in keys.seed_by_user
-    ]
+    missing = (name for name in users.list_key_names(keys.hosts) if name not in keys.seed_by_user)
+    problems = [f"{name}{SEED_FILE_SUFFIX} is missing" for name in missing]
     if not keys.hosts:
         problems.append("no host has keys")
-    for pair, (name, _) in ((keys.ca, CA_FILE_NAMES), (keys.server, SERVER_CERTIFICATE_FILE_NAMES)):
-        if pair is None:
-            problems.append(f"{name} or its private key is missing, or they do not match")
-        elif pair.expires_within(dt.timedelta(), now):
-            problems.append(f"{name} has expired")
-        elif pair.starts_after(now):
-            problems.append(f"{name} is not valid yet: the clock is wrong, or was when it was made")
+    problems += _list_certificate_problems(directory, keys, now)
     if USERS_FILE_NAME not in list_key_files(directory):
         problems.append(f"{USERS_FILE_NAME} is missing")
     elif not problems and (directory / USERS_FILE_NAME).read_bytes() != keys.render_users_config():

@@ -13,7 +13,8 @@ Anything that is not allowed here is denied. Four rules need an explanation:
   replies. Such a key may therefore subscribe to any subject, and a plain NATS client gets its reply on whichever inbox
   it chooses. Subscribing to its own requests is denied, because people who share a key would see each other's lease
   keys in them.
-- **No user may change or purge the streams**, not even the users that create them.
+- **No service, operator or viewer may change or purge the streams.** A changed stream can forward its messages to any
+  subject, or drop the history. Only the key `admin` may change the event stream, and no running process has it.
 """
 
 import re
@@ -63,6 +64,13 @@ class Permissions(msgspec.Struct, frozen=True):
     publish: tuple[str, ...]
     subscribe: tuple[str, ...]
     deny_subscribe: tuple[str, ...] = ()  # not delivered, even to a wildcard subscription
+
+
+CHANGE_EVENT_STREAM_SUBJECT: Final = f"{_JETSTREAM_API_PREFIX}.STREAM.UPDATE.{subjects.EVENT_STREAM_NAME}"
+# Any inbox, so that the `nats` tool works with this key too.
+ADMIN_PERMISSIONS: Final = Permissions(
+    tuple(sorted((*_STREAM_INSPECTION_SUBJECTS, CHANGE_EVENT_STREAM_SUBJECT))), (f"{subjects.INBOX_PREFIX}.>",)
+)
 
 
 class AccountExports(msgspec.Struct, frozen=True):

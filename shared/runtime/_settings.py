@@ -103,8 +103,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     instance: str = ""  # unique name of this process; if empty, the service name and process id
     # number of JetStream replicas: 1, or on a cluster 3 or 5; with 3 or 5, heartbeat timeouts default to 15 s
     replicas: int = 1
-    facts_mb: int = 512  # size limit of the audit log in MB; the oldest events are dropped first
-    facts_days: float = 90.0  # retention time of the audit log in days
+    facts_mb: int = 512  # size limit of a new history in MB; `holdfast history --keep-mb` changes an existing one
+    facts_days: float = 90.0  # retention time of a new history; `holdfast history --keep-days` changes an existing one
     # how long the holder of a lease may send no heartbeat before another process can take the lease over
     allowed_s: float = timing.LEASE_HEARTBEAT_TIMEOUT_S
     # how much longer the fabric waits after that heartbeat timeout before it closes the lease itself

@@ -1,4 +1,4 @@
-"""`holdfast keys init`, `keys list`, and `keys add` and `keys revoke` for personal keys."""
+"""`holdfast keys init`, `keys list`, `keys add` and `keys revoke`."""
 
 import datetime as dt
 import re
@@ -11,7 +11,7 @@ import msgspec
 from holdfast.services.console.usage_errors import describe_swapped_values
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.keys import hub_store, key_files, store
-from holdfast.shared.keys.users import get_key_owner, get_permissions, make_personal_key_name
+from holdfast.shared.keys.users import get_key_owner, get_permissions, make_personal_key_name, select_keys
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import new_seed
@@ -37,6 +37,9 @@ _ROLE_BY_ACCESS: Final = {"operate": User.OPERATOR, "view": User.VIEWER}
 _RESTART_ADVICE: Final = (
     "restart the NATS server (`systemctl restart holdfast-nats`, or its container; or stop and start `holdfast up`)"
 )
+_RESTART_ALL_ADVICE: Final = (
+    "restart the NATS server and all that use this key (`systemctl restart holdfast.target`, or their containers)"
+)
 
 DirectoryArgument = Annotated[Path, Argument(help="Key directory.")]
 UserNameArgument = Annotated[str, Argument(help="Login name of the user.")]
@@ -57,7 +60,8 @@ def init_keys(
 ) -> None:
     """Create the NATS credentials, certificates and permissions.
 
-    Writes an NKey for each service and role, a CA, a server certificate and users.conf.
+    Writes an NKey for each service and role, a CA, a server certificate and users.conf. With --if-missing, it checks
+    and keeps a server certificate from your own CA.
 
     Example: holdfast keys init /etc/holdfast/keys --hosts node1,node2
     """
@@ -70,15 +74,15 @@ def init_keys(
         raise UsageError(f"{directory} belongs to a hub; `holdfast hub init` completes and renews its keys")
     existing = store.read_keys_to_keep(directory, if_missing=if_missing, force=force)
     now = dt.datetime.now(dt.UTC)
-    server_names = (
-        server_names
-        or (existing.server.subject_alt_names if existing.server is not None else ())
-        or DEFAULT_SERVER_NAMES
-    )
+    if existing.foreign is not None and (missing := sorted({*server_names} - {*existing.server_names})):
+        raise UsageError(f"--names: server.pem is from your own CA, and lacks {missing[0]}; have a new one issued")
+    server_names = server_names or existing.server_names or DEFAULT_SERVER_NAMES
     keys = store.generate_missing_keys(existing, host_names or existing.hosts or DEFAULT_HOSTS, server_names, days, now)
     written = store.write_keys(directory, keys)
     if keys.link_problem:
         print_error(keys.link_problem)
+    if keys.foreign is not None and (expiry := keys.foreign.not_valid_after_utc) - now < store.MIN_RENEWAL_MARGIN:
+        print_error(f"{directory / 'server.pem'} expires on {expiry.date()}, and only your own CA can renew it")
     if existing.ca is not None and keys.ca is not existing.ca:
         print_error(f"the CA was renewed: replace every copy of {directory / 'ca.pem'}, and {_RESTART_ADVICE}")
     if as_json:
@@ -120,8 +124,11 @@ def add_key(
     )
 
 
-def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
-    """Revoke a personal key.
+def revoke_key(
+    directory: DirectoryArgument,
+    name: Annotated[str, Argument(help="Login name of a user, or the name of a key, such as operator.nk.")],
+) -> None:
+    """Revoke a key. A shared key or that of a service is replaced by a new one.
 
     On a host, the key works until its NATS server is restarted. For a hub that is a cluster, run it on every server.
     """
@@ -130,17 +137,16 @@ def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
         hub_keys.revoke_key(directory, name)
         return
     keys = _read_complete_keys(directory)
-    if not (revoked := _find_personal_keys(name, keys)):
-        raise UsageError(f"{name} has no personal key in {directory}; see `holdfast keys list {quote(str(directory))}`")
-    store.write_keys(
-        directory,
-        msgspec.structs.replace(
-            keys, seed_by_user={user: seed for user, seed in keys.seed_by_user.items() if user not in revoked}
-        ),
-    )
-    print_status(
-        f"{key_files.get_seed_file_name(revoked[0])} is revoked, but keeps working until you {_RESTART_ADVICE}"
-    )
+    if not (revoked := select_keys(name, keys.seed_by_user)):
+        raise UsageError(f"{name} has no key in {directory}; see `holdfast keys list {quote(str(directory))}`")
+    seeds = {key: seed for key, seed in keys.seed_by_user.items() if key not in revoked}
+    replaced = {key: new_seed() for key in revoked if get_key_owner(key) is None}
+    store.write_keys(directory, msgspec.structs.replace(keys, seed_by_user=seeds | replaced))
+    file_name = key_files.get_seed_file_name(revoked[0])
+    if replaced:
+        print_status(f"{file_name} has a new key. The old one keeps working until you {_RESTART_ALL_ADVICE}")
+    else:
+        print_status(f"{file_name} is revoked, but keeps working until you {_RESTART_ADVICE}")
 
 
 def _find_personal_keys(person: str, keys: store.KeyDirectoryContents) -> list[str]:
@@ -154,14 +160,14 @@ def show_keys(directory: DirectoryArgument, as_json: JsonOption = False) -> None
         return
     keys = _read_complete_keys(directory)
     rows = [{"user": name, "public_key": key} for name, key in keys.public_keys().items()]
-    assert keys.server is not None
-    expiry = keys.server.certificate.not_valid_after_utc.date().isoformat()
+    assert keys.server_certificate is not None
+    expiry = keys.server_certificate.not_valid_after_utc.date().isoformat()
     if as_json:
         print_json(*({**row, "may": get_permissions(row["user"], keys.hosts, keys.public_keys())} for row in rows))
-        print_json({"server": keys.server.subject_alt_names, "until": expiry})
+        print_json({"server": keys.server_names, "until": expiry})
         return
     print_table(("USER", "PUBLIC KEY"), [tuple(row.values()) for row in rows])
-    print_status(f"server certificate valid until {expiry}: {', '.join(keys.server.subject_alt_names)}")
+    print_status(f"server certificate valid until {expiry}: {', '.join(keys.server_names)}")
 
 
 def _check_argument_order(directory: Path, name: str) -> None:

@@ -32,6 +32,7 @@ from holdfast.shared.terminal.output import (
 )
 from holdfast.shared.terminal.parameters import Argument, Option
 
+from .history_limits import change_limits
 from .history_table import print_finding_details, print_operations, qualify_remedies, read_failure_events
 
 _ALL_HOSTS: Final = "*"
@@ -47,6 +48,12 @@ SinceOption = Annotated[
     str | None, Option(metavar="WHEN", help="Show only later events. An age or a time: 30m, 09:30, 2026-12-24.")
 ]
 UntilOption = Annotated[str | None, Option(metavar="WHEN", help="Show only earlier events. A date means its start.")]
+KeepDaysOption = Annotated[
+    int | None, Option(min=1, max=100_000, metavar="DAYS", help="From now on, keep events for this long.")
+]
+KeepSizeOption = Annotated[
+    int | None, Option(min=8, max=10**9, metavar="MB", help="From now on, let the history grow to this size.")
+]
 
 
 @partial(session_command, timeout=False)
@@ -84,13 +91,23 @@ async def history(
     all_hosts: AllHostsOption = False,
     explain: ExplainOption = False,
     verbose: VerboseOption = False,
+    keep_days: KeepDaysOption = None,
+    keep_mb: KeepSizeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show what happened and who did it: one row for each recovery, reset, hold, slot operation and other error.
 
     --lease prints the steps of one operation, and --verbose every event. With --json, the events keep the order in
     which they were stored.
+
+    --keep-days and --keep-mb change the limits of the whole history instead. They need the key admin.nk, and refuse a
+    limit that would delete a stored event.
     """
+    if keep_days is not None or keep_mb is not None:
+        if any((port, lease, since, until, limit, failed)):
+            raise UsageError("--keep-days and --keep-mb apply to the whole history, and cannot be given with a filter")
+        _print_limits(*await change_limits(session.bus, keep_days, keep_mb), as_json=as_json)
+        return
     after, before = _parse_period(since, until)
     ports = await _select_events(session, port, all_hosts=all_hosts)
     read = partial(_read_stored_events, session, after=after, before=before)
@@ -128,6 +145,15 @@ async def history(
     if malformed_count := session.bus.statistics().malformed:
         print_error(
             f"skipped {malformed_count} unreadable events; a newer release of `holdfast` may be able to read them"
+        )
+
+
+def _print_limits(days: float | None, mb: float | None, *, as_json: bool) -> None:
+    if as_json:
+        print_json({"days": days, "mb": mb})
+    else:
+        print_line(
+            f"events are kept {f'for {days:g} days' if days else 'for ever'}{f', up to {mb:.0f} MB' if mb else ''}"
         )
 
 

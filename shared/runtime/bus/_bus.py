@@ -293,8 +293,8 @@ class Bus(Protocol):
     async def keys(self, prefix: str) -> tuple[KvRecordEntry, ...]:
         """List the records whose key starts with `prefix` (whole tokens, for example `device.lab.`)."""
 
-    async def query_server(self, subject: str, timeout_s: float) -> bytes:
-        """Send an empty request to an API of the server itself, and return the reply."""
+    async def query_server(self, subject: str, timeout_s: float, payload: bytes = b"") -> bytes:
+        """Send a request to an API of the server itself, and return the reply."""
 
     async def list_joined_hosts(self) -> tuple[str, ...]:
         """Return the hosts that have been added to a hub. Only for a hub."""

@@ -84,7 +84,7 @@ class StreamManager:
         self.client = client
         self.jetstream = jetstream
         self._replicas = settings.replicas
-        self._event_stream_limits = {"max_bytes": settings.facts_mb << 20, "max_age": settings.facts_days * _DAY_S}
+        self._event_stream_limits = _get_event_stream_limits(settings)
         self._create_streams = create_streams
         self._check_task: asyncio.Task[None] | None = None
         self._checked_at_reconnects: int | None = None  # the reconnect count at the last successful check
@@ -221,10 +221,8 @@ class StreamManager:
                 wanted=self._replicas,
                 fix=fix,
             )
-        unlimited = max(config.max_bytes or 0, config.max_msgs or 0) <= 0  # earlier releases limited the message count
-        if stream == subjects.EVENT_STREAM_NAME and unlimited and self._is_first_warning(stream, "max_bytes"):
-            fix = f"nats stream edit {stream} --max-bytes {self._event_stream_limits['max_bytes']:.0f}"
-            library_log.warning("stream has no size limit and may fill the disk", stream=stream, fix=fix)
+        if stream == subjects.EVENT_STREAM_NAME:
+            self._warn_about_limits(config)
         for setting, option in _PROTECTIVE_STREAM_SETTINGS.items():
             value = getattr(config, setting) or None
             expected = getattr(_STREAM_CONFIGS[stream], setting) or None
@@ -232,10 +230,32 @@ class StreamManager:
                 fix = f"nats stream edit {stream} {option.format(wanted=expected)}"
                 library_log.error("stream is not protected", stream=stream, setting=setting, found=str(value), fix=fix)
 
+    def _warn_about_limits(self, config: api.StreamConfig) -> None:
+        stream, wanted = subjects.EVENT_STREAM_NAME, self._event_stream_limits
+        options = {
+            "max_bytes": f"--keep-mb {wanted['max_bytes'] / (1 << 20):.0f}",
+            "max_age": f"--keep-days {wanted['max_age'] / _DAY_S:.0f}",
+        }
+        defaults = _get_event_stream_limits(Settings())
+        is_unlimited = max(config.max_bytes or 0, config.max_msgs or 0) <= 0  # an older stream may limit the count
+        for limit, option in options.items():
+            if limit == "max_bytes" and is_unlimited:
+                problem = "stream has no size limit and may fill the disk"
+            elif wanted[limit] > defaults[limit] and 0 < (getattr(config, limit) or 0) < wanted[limit]:
+                problem = "stream has a lower limit than the setting, which applies only to a new stream"
+            else:
+                continue
+            if self._is_first_warning(stream, limit):
+                library_log.warning(problem, stream=stream, fix=f"holdfast history {option}")
+
     def _is_first_warning(self, stream: str, setting: str) -> bool:
         already_warned = (stream, setting) in self._warned_settings
         self._warned_settings.add((stream, setting))
         return not already_warned
+
+
+def _get_event_stream_limits(settings: Settings) -> dict[str, float]:
+    return {"max_bytes": settings.facts_mb << 20, "max_age": settings.facts_days * _DAY_S}
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:

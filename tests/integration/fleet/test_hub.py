@@ -45,6 +45,15 @@ async def test_commands_reach_a_host_through_the_hub_under_the_operators_name(fl
     await fleet.assert_hub_has_every_event_once("a")
 
 
+async def test_a_leaked_shared_key_is_replaced_at_once(fleet):
+    hub = fleet.servers[0].directory
+    (hub / "leaked.nk").write_bytes((hub / "operator.nk").read_bytes())
+    await fleet.on_hub("status", "--host", "a", key="leaked")
+    await run("keys", "revoke", hub, "operator.nk")
+    await fleet.on_hub("status", "--host", "a", key="leaked", code=ExitCode.DENIED)
+    await fleet.on_hub("status", "--host", "a")
+
+
 async def test_a_lost_card_is_brought_back_through_the_hub(fleet):
     async def count(event_type):
         return sum(event.what is event_type for event in await fleet.events("a", on_hub=False))

@@ -61,7 +61,7 @@ def join(
             ExitCode.POLICY, f"this credential is for {credential.host}, but this host is {own_name}; {advice}"
         )
     found = store.read_keys(keys)
-    if found.seed_by_user and found.ca is None:
+    if found.seed_by_user and found.ca is None and found.foreign is None:
         raise UsageError(
             f"{keys} has no CA key, so it is not that of this host's own NATS server. "
             "To move from a central server to a hub, move this directory away, "
@@ -98,14 +98,13 @@ def _select_recorded_place(link: HubLink | None, machine: identity.Machine) -> t
 
 def _make_first_summary(keys: Path, host: str, hardware: Hardware) -> HostSummary:
     """Create the host's keys if they are missing, and return a summary that identifies them."""
-    ca = store.read_keys(store.ensure_keys(keys, host)).ca
-    assert ca is not None
+    ca = store.ensure_keys(keys, host) / store.CA_FILE_NAMES[0]
     waiting = Assessment("host", Health.UNKNOWN, "it has joined, but its monitor has not reported yet")
     return HostSummary(
         at=wall_clock(),
         health=waiting.health,
         problems=(waiting,),
-        installation=fingerprint(ca.certificate_pem),
+        installation=fingerprint(ca.read_bytes()),
         hardware=hardware.digest,
     )
 

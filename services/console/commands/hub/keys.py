@@ -6,7 +6,7 @@ import msgspec
 
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.keys import hub_store, key_files, store
-from holdfast.shared.keys.users import get_key_owner, make_personal_key_name
+from holdfast.shared.keys.users import get_key_owner, make_personal_key_name, select_keys
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import new_seed, public_key
 from holdfast.shared.terminal.output import print_json, print_status
@@ -37,22 +37,27 @@ def add_key(directory: Path, person: str, role: User, hosts: tuple[str, ...]) ->
     print_status(f"{file} is the key for {person}, who also needs ca.pem")
 
 
-def revoke_key(directory: Path, person: str) -> None:
-    """Revoke a personal key.
+def revoke_key(directory: Path, name: str) -> None:
+    """Revoke a person's key, or replace a shared one.
 
     The server is updated even if there is none, in case an earlier attempt was interrupted.
     """
     with hub_store.lock_directory(directory), store.os_errors_as_usage_errors(directory):
-        files = _find_keys(directory, person)
+        public_keys = hub_store.read_public_keys(directory)
+        selected = select_keys(name, public_keys)
         hub = read_current_hub(directory)
-        revoked = {*hub.revoked_keys, *_list_public_keys(directory, person)}
+        revoked = {*hub.revoked_keys, *(public_keys[key] for key in selected)}
         write_and_apply(directory, msgspec.structs.replace(hub, revoked_keys=tuple(sorted(revoked))))
-    if not files:
-        raise UsageError(f"{person} has no personal key in {directory}")
-    if len(hub.servers) > 1:
-        print_status(f"{files[0].name} is revoked here; repeat this on the other servers")
+    if not selected:
+        raise UsageError(f"{name} has no key in {directory}")
+    file_name = key_files.get_seed_file_name(selected[0])
+    is_cluster = len(hub.servers) > 1
+    if get_key_owner(selected[0]) is not None:
+        print_status(f"{file_name} is revoked{' here; repeat this on the other servers' if is_cluster else ''}")
+    elif is_cluster:
+        print_status(f"{file_name} has a new key here; copy it to the other servers, and run `holdfast hub init` there")
     else:
-        print_status(f"{files[0].name} is revoked")
+        print_status(f"{file_name} has a new key, and the old one is revoked; restart all that use it")
 
 
 def show_keys(directory: Path, *, as_json: bool) -> None:
@@ -69,10 +74,6 @@ def show_keys(directory: Path, *, as_json: bool) -> None:
         return
     print_table(("USER", "PUBLIC KEY"), [tuple(row.values()) for row in rows])
     print_status(f"server certificate valid until {expiry}: {', '.join(server.subject_alt_names)}")
-
-
-def _list_public_keys(directory: Path, person: str) -> list[str]:
-    return [key for name, key in hub_store.read_public_keys(directory).items() if get_key_owner(name) == person]
 
 
 def _find_keys(directory: Path, person: str) -> list[Path]:

@@ -210,9 +210,9 @@ class MemoryBus:
         """List records."""
         return await self._call_server(prefix, lambda: self._server.keys(prefix))
 
-    async def query_server(self, subject: str, timeout_s: float) -> bytes:
+    async def query_server(self, subject: str, timeout_s: float, payload: bytes = b"") -> bytes:
         """Raise NoResponders: this server has no API."""
-        del timeout_s
+        del timeout_s, payload
         raise NoResponders(f"{subject}: no service is listening")
 
     async def list_joined_hosts(self) -> tuple[str, ...]:

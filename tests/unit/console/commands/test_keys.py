@@ -1,7 +1,9 @@
 """`holdfast keys`: the files that it writes and keeps, and the input that it refuses."""
 
+import codecs
 import datetime as dt
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,9 +14,10 @@ from holdfast.services.console.app import app
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.keys import certificates, store
 from holdfast.shared.keys.certificates import CertificateWithKey, create_ca
-from holdfast.shared.keys.users import list_users, render_users_config
+from holdfast.shared.keys.users import list_key_names, render_users_config
 from holdfast.shared.protocol.routes import SERVICE_USERS
 from holdfast.shared.runtime import new_seed, public_key
+from tests.own_ca import issue_certificate
 
 SEED_NAMES = {f"{user}-lab" for user in SERVICE_USERS} | {
     "hotplug",
@@ -24,6 +27,7 @@ SEED_NAMES = {f"{user}-lab" for user in SERVICE_USERS} | {
     "operator",
     "viewer",
     "monitor",
+    "admin",
 }
 PEM_FILES = {"ca.pem", "ca-key.pem", "server.pem", "server-key.pem"}
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
@@ -32,6 +36,11 @@ NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 @pytest.fixture
 def keys(tmp_path: Path) -> Path:
     return tmp_path / "keys"
+
+
+@pytest.fixture(scope="module")
+def issued(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return issue_certificate(tmp_path_factory.mktemp("ca") / "issued")
 
 
 def run(*arguments: str | Path) -> Result:
@@ -325,6 +334,18 @@ def test_add_and_revoke_leave_all_other_keys_unchanged(keys: Path) -> None:
     assert contents(keys) == before
 
 
+@pytest.mark.parametrize("name", ["operator", "operator.nk", "keys/viewer.nk", "fabric-lab.nk", "admin.nk"])
+def test_revoke_replaces_a_key_that_is_not_personal_and_no_other(keys: Path, name: str) -> None:
+    init_keys(keys)
+    run("add", keys, "alice", "--may", "operate")
+    before, file = contents(keys), f"{Path(name).stem}.nk"
+    assert f"{file} has a new key" in run("revoke", keys, name).stderr
+    after = contents(keys)
+    assert {name for name in before if before[name] != after[name]} == {file, "users.conf"}
+    assert public_key(before[file]).encode() not in after["users.conf"]
+    assert run("list", keys).exit_code == 0
+
+
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
@@ -332,8 +353,8 @@ def test_add_and_revoke_leave_all_other_keys_unchanged(keys: Path) -> None:
         (("add", "PEOPLE"), "PEOPLE"),
         (("add", "fabric"), "fabric"),
         (("add", "bob", "--hosts", "c"), "--hosts: c"),
-        (("revoke", "bob"), "bob has no personal key"),
-        (("revoke", "operator"), "operator has no personal key"),
+        (("revoke", "bob"), "bob has no key"),
+        (("revoke", "ca.pem"), "ca.pem has no key"),
     ],
 )
 def test_invalid_add_or_revoke_is_refused_and_changes_nothing(
@@ -349,7 +370,7 @@ def test_invalid_add_or_revoke_is_refused_and_changes_nothing(
 
 def test_every_viewer_request_has_a_short_response_threshold() -> None:
     """By default the server tracks a pending reply for minutes, which takes gigabytes if a viewer floods it."""
-    public = {name: public_key(new_seed()).strip() for name in list_users(("lab",))}
+    public = {name: public_key(new_seed()).strip() for name in list_key_names(("lab",))}
     accounts = json.loads(render_users_config(("lab",), public).partition("accounts: ")[2])
     (viewer,) = (user for user in accounts["VIEWERS"]["users"] if user["nkey"] == public["viewer"])
     allowed = {entry.replace(".lab.", ".*.") for entry in viewer["permissions"]["publish"]["allow"]}
@@ -358,3 +379,54 @@ def test_every_viewer_request_has_a_short_response_threshold() -> None:
     }
     with_threshold = {entry["service"] for entry in accounts["SERVICES"]["exports"] if "response_threshold" in entry}
     assert {imported.get(entry, "$SRV.>") for entry in allowed} == with_threshold
+
+
+# --- The user's own CA ---
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+@pytest.mark.parametrize("bom", [b"", codecs.BOM_UTF8])
+def test_a_certificate_of_the_users_ca_is_kept(keys: Path, issued: Path, *, has_keys: bool, bom: bytes) -> None:
+    if has_keys:
+        init_keys(keys)
+    keys.mkdir(exist_ok=True)
+    for name, content in contents(issued).items():
+        (keys / name).write_bytes(bom + content)
+        (keys / name).chmod(0o600)
+    init_keys(keys, "--if-missing", "--days", "3650")
+    assert run("add", keys, "alice").exit_code == run("revoke", keys, "operator.nk").exit_code == 0
+    store.ensure_keys(keys, "another")
+    assert contents(issued).items() <= contents(keys).items()
+    assert (keys / "server-key.pem").stat().st_mode & 0o777 == 0o644
+    assert (keys / "ca-key.pem").exists() is has_keys
+    assert "nats, localhost, 127.0.0.1" in run("list", keys).stderr
+
+
+@pytest.mark.parametrize(
+    ("copied", "named"),
+    [
+        (("server.pem", "server-key.pem"), "would reject server.pem"),
+        (("server.pem", "ca.pem"), "is not the key of server.pem"),
+        (("ca.pem",), "ca.pem is not Holdfast's"),
+    ],
+)
+def test_an_incomplete_set_from_the_users_ca_is_refused_and_kept(keys: Path, issued: Path, copied, named: str) -> None:
+    init_keys(keys)
+    for name in copied:
+        shutil.copy(issued / name, keys)
+    before = contents(keys)
+    assert named in expect_refusal("init", keys, "--if-missing")
+    assert contents(keys) == before
+
+
+def test_the_users_ca_in_a_new_directory_is_not_overwritten(keys: Path, issued: Path) -> None:
+    keys.mkdir()
+    shutil.copy(issued / "ca.pem", keys)
+    assert "server.pem" in expect_refusal("init", keys, "--if-missing")
+    assert contents(keys) == {"ca.pem": (issued / "ca.pem").read_bytes()}
+
+
+def test_a_certificate_of_the_users_ca_that_expires_or_lacks_a_name_is_reported(keys: Path, tmp_path: Path) -> None:
+    shutil.copytree(issue_certificate(tmp_path / "issued", days=5), keys)
+    assert "only your own CA can renew it" in run("init", keys, "--if-missing").stderr
+    assert "lacks bus.example" in expect_refusal("init", keys, "--if-missing", "--names", "bus.example")

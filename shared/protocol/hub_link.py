@@ -19,7 +19,7 @@ def advise_on_refused_link(host: str) -> str:
     return (
         "If a network driver was loaded late, run `systemctl restart holdfast-nats`. "
         f"If this is {host} with new hardware, join with the output of `holdfast hub add {host} --replace`. "
-        "If it is a clone, delete its keys and its data, and join it under its own name; see docs/fleet-maintenance.md"
+        "If it is a clone, delete its keys and its data, and join it under its own name; see docs/fleet.md"
     )
 
 

@@ -12,14 +12,15 @@ from holdfast.shared.base.version import __version__
 from tests.deploy import engine, standins
 from tests.deploy.checkout import copy_checkout, extract_release
 from tests.deploy.conftest import free_ports
-from tests.docs.blocks import ROOT, Command, commands_that_need
+from tests.docs.blocks import ROOT, Command, ReleaseNeed, commands_that_need
 from tests.docs.shell import DocShell
 from tests.releases import PREVIOUS_COMMIT
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(1500)]
 
 PROJECTS = ("holdfast", "deploy", "second", "holdfast-fleet")
-UPGRADE = commands_that_need("a Compose stack of an earlier release", ROOT / "docs/reference/upgrade.md")
+UPGRADE = commands_that_need(ReleaseNeed.UPGRADE, ROOT / "docs/install.md")
+ROLLBACK = commands_that_need(ReleaseNeed.ROLLBACK, ROOT / "docs/install.md")
 WRAPPER, PLAIN = "deploy/compose", "cd deploy && docker-compose"
 SERVICE = "com.docker.compose.service"
 UP = {WRAPPER: "up", PLAIN: "up -d"}
@@ -133,10 +134,15 @@ def test_a_hold_survives_an_upgrade_and_a_rollback(checkout, variables):
     tool = "echo started; until [ -e /tmp/finish ]; do sleep 1; done"
     user.run(f"{WRAPPER} run -d --name holdfast-test-hold holdfast hold slot:42 -- sh -c '{tool}'")
     user.run("until docker logs holdfast-test-hold | grep started; do sleep 1; done")
-    for replace_files in (lambda: update(user, variables), lambda: extract_release(PREVIOUS_COMMIT, user.folder)):
+    git_checkout, *rollback = ROLLBACK  # the copy is no repository, so `extract_release` stands in for git
+    assert git_checkout.line == f"git checkout {PREVIOUS_COMMIT}"
+    for replace_files, commands in (
+        (lambda: update(user, variables), UPGRADE),
+        (lambda: extract_release(PREVIOUS_COMMIT, user.folder), rollback),
+    ):
         before = list_running()
         replace_files()
-        user.run(f"{WRAPPER} up")
+        user.shell.run_commands(commands)
         assert list_running() != before
         user.wait_for(WRAPPER, "status slot:42 | grep 'hotplug masked by lease'")
     user.run("docker exec holdfast-test-hold touch /tmp/finish")

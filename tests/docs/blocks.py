@@ -49,6 +49,13 @@ class KeysNeed(StrEnum):
     JOINED_HOST = "a host that has joined"
 
 
+class ReleaseNeed(StrEnum):
+    """The prerequisites of the blocks that tests/deploy/test_projects.py runs."""
+
+    UPGRADE = "a Compose stack of an earlier release"
+    ROLLBACK = "a Compose stack to roll back"
+
+
 class Command(NamedTuple):
     """A command line, and the output that the page shows below it."""
 

@@ -20,6 +20,7 @@ from tests.docs.blocks import (
     Command,
     GuestNeed,
     KeysNeed,
+    ReleaseNeed,
     holdfast_invocations,
     page_id,
     read_blocks,
@@ -79,7 +80,7 @@ def test_every_output_on_a_task_page_is_compared_by_some_test() -> None:
         command.line
         for page in TASK_PAGES
         for block in read_blocks(page)
-        if not can_run(block) and block.needs not in {*GuestNeed, *KeysNeed, "Docker"}
+        if not can_run(block) and block.needs not in {*GuestNeed, *KeysNeed, *ReleaseNeed, "Docker"}
         for command in block.commands
         if command.shows_output
     ]

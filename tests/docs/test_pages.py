@@ -21,6 +21,7 @@ _PATH: Final = re.compile(r"`((?:shared|services|deploy|tests)/[\w/.-]+)`")
 _GENERATED: Final = ("deploy/keys", "deploy/.env")
 _LINK: Final = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([\w-]+))?\)")
 _REFERENCE: Final = re.compile(r"\b((?:docs|contributing)/[\w/-]+\.md)(?:#([\w-]+))?")
+_OLD_RELEASE: Final = re.compile(r"(?<![\w.])0\.[1-9]\.\d+\b(?!\.\d)")  # before 0.10.0, and no part of an IP address
 
 every_page = pytest.mark.parametrize("page", PAGES, ids=page_id)
 
@@ -66,6 +67,11 @@ def test_every_page_is_in_a_table_of_contents() -> None:
     contents = (ROOT / "README.md", ROOT / "docs" / "README.md", ROOT / "CONTRIBUTING.md")
     linked = {(page.parent / file).resolve() for page in contents for file, _ in _LINK.findall(page.read_text())}
     assert not [page_id(page) for page in PAGES if page.resolve() not in linked]
+
+
+def test_only_the_changelog_names_an_old_release() -> None:
+    """The manual describes the current product. An upgrade step for an old release belongs in the changelog."""
+    assert {page_id(page) for page in PAGES if _OLD_RELEASE.search(page.read_text())} == {"CHANGELOG.md"}
 
 
 def test_every_alert_links_to_its_own_runbook() -> None:

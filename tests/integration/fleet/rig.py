@@ -35,7 +35,7 @@ from tests.topologies import slot
 PORT, CARD = "0000:00:01.0", "0000:01:00.0"
 TIMEOUT_S: Final = 180.0  # JetStream retries a source at least every two minutes
 _HUB_PORTS: Final = 3
-MANUAL = Path(__file__).parents[3] / "docs/fleet-maintenance.md"
+MANUAL = Path(__file__).parents[3] / "docs/fleet.md"
 
 
 def free_ports(count=_HUB_PORTS):

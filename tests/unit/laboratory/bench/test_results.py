@@ -66,7 +66,7 @@ def test_growth_is_the_median_of_the_runs_at_each_size() -> None:
 
 
 def test_the_manual_lists_every_target_and_says_which_are_missed():
-    page = (Path(__file__).parents[4] / "docs/design/results.md").read_text()
+    page = (Path(__file__).parents[4] / "contributing/benchmarks.md").read_text()
     rows = {tuple(cells[:2]): cells for line in page.splitlines() if (cells := line.strip("| ").split(" | "))}
     for benchmark in BENCHMARKS.values():
         for target in benchmark.targets:

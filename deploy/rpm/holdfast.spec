@@ -19,7 +19,6 @@ AutoReqProv: no
 Requires: (python3.12 or python3.13 or python3.14 or python3.15 or python3.11)
 Requires: glibc >= 2.28
 Requires: libgcc_s.so.1()(64bit)
-Requires: libstdc++.so.6()(64bit)
 Requires: systemd >= 239
 Requires(post): (python3.12 or python3.13 or python3.14 or python3.15 or python3.11)
 Requires(post): coreutils, sed, systemd

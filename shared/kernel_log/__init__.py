@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ._boots import Boot
     from ._line_parser import LineClassifier, LineParser
     from ._log import KernelLog
-    from ._prefilter import Clue, Prefilter
+    from ._prefilter import Clue, compile_clues
     from ._reader import (
         EXPECTED_INPUT_HINT,
         HEADLESS_LINE_REASON,
@@ -39,7 +39,7 @@ else:  # the kernel service runs as root and parses only single lines, so it mus
             "._boots": ("Boot",),
             "._line_parser": ("LineClassifier", "LineParser"),
             "._log": ("KernelLog",),
-            "._prefilter": ("Clue", "Prefilter"),
+            "._prefilter": ("Clue", "compile_clues"),
             "._reader": (
                 "EXPECTED_INPUT_HINT",
                 "HEADLESS_LINE_REASON",

@@ -18,16 +18,13 @@ from ._interfaces import InterfaceDeclaration, parse_declaration
 from ._log_line import ADDRESS_CLUES, PROGRAM_TAG_REGEX, LogLine, TruncatedLineError, split_prefix
 from ._patterns import list_message_clues, match_event, match_shortened_event
 from ._plain_line import UNUSUAL_BODY_CLUES
-from ._prefilter import Clue, Prefilter
+from ._prefilter import Clue, compile_clues
 from .logged import ClassifiedLine, FirmwareField, LogEvent
 
 MAX_FOREIGN_ERRORS: Final = 300  # of each source; an excerpt has no more lines than that
 _MAX_CACHE_ENTRIES: Final = 8192
 # A line that matches is reported if it cannot be parsed.
 _PCIE_PREFIX_REGEX: Final = re.compile(r"\b(?:pcieport|pciehp|aer) \S*:|\bAER: ")
-_RELEVANT: Final = "relevant"
-_ERROR: Final = "error"
-_UNUSUAL: Final = "unusual"
 
 
 class LineClassifier(msgspec.Struct, frozen=True):
@@ -68,7 +65,9 @@ class LineParser:
 
     def __init__(self, classifier: LineClassifier | None) -> None:
         self._classifier = classifier
-        self._find_groups = _build_prefilter(classifier).find_groups
+        self._may_have_clue, self._may_be_relevant, self._may_be_error, self._may_be_unusual = _compile_prefilters(
+            classifier
+        )
         self._parsed_line_by_body: dict[str, ParsedLine] = {}
         self._pci_drivers: set[str] = set()
         self._error_count_by_source: Counter[str] = Counter()
@@ -78,12 +77,14 @@ class LineParser:
         parsed = self._parsed_line_by_body.get(body)
         if parsed is not None:
             return parsed
-        groups = self._find_groups(body)
-        if _RELEVANT not in groups and (
-            _ERROR not in groups or (may_skip_foreign_error and self._is_surplus_error(body))
+        if not self._may_have_clue(body):  # most lines need only this search
+            return REJECTED_PLAIN_LINE
+        is_plain = not self._may_be_unusual(body)
+        if not self._may_be_relevant(body) and (
+            not self._may_be_error(body) or (may_skip_foreign_error and self._is_surplus_error(body))
         ):
-            return _REJECTED_LINE if _UNUSUAL in groups else REJECTED_PLAIN_LINE
-        parsed = parse_unfiltered(body, self._classifier, is_plain=_UNUSUAL not in groups)
+            return REJECTED_PLAIN_LINE if is_plain else _REJECTED_LINE
+        parsed = parse_unfiltered(body, self._classifier, is_plain=is_plain)
         if parsed.mention is not None and self._classifier is not None:
             self._pci_drivers.add(self._classifier.name_driver(f"{parsed.mention[1]}:"))
         if len(self._parsed_line_by_body) >= _MAX_CACHE_ENTRIES:
@@ -103,13 +104,16 @@ class LineParser:
 
 
 @cache
-def _build_prefilter(classifier: LineClassifier | None) -> Prefilter:
+def _compile_prefilters(classifier: LineClassifier | None) -> tuple[Callable[[str], bool], ...]:
+    """Return the tests for any clue, for a relevant line, for an error, and for a line that is not plain."""
     relevant: list[Clue] = [*ADDRESS_CLUES, _PCIE_PREFIX_REGEX.pattern, *list_message_clues()]
     errors = []
     if classifier is not None:
         relevant += classifier.list_clues()
         errors.append(classifier.error_clue)
-    return Prefilter({_RELEVANT: relevant, _ERROR: errors, _UNUSUAL: UNUSUAL_BODY_CLUES})
+    groups = (relevant, errors, UNUSUAL_BODY_CLUES)
+    last_patterns = dict.fromkeys(clue if isinstance(clue, str) else clue[-1] for group in groups for clue in group)
+    return tuple(map(compile_clues, (last_patterns, *groups)))
 
 
 def has_prefix(parsed: ParsedLine, body: str) -> bool:

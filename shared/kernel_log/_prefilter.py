@@ -1,46 +1,49 @@
-"""Search a line for hundreds of regular expressions at once. RE2 does that in one pass, whatever their number."""
+"""Search a line for hundreds of regular expressions at once.
+
+Rust's regex library does that in one pass, whatever their number. pydantic-core makes it available with wheels for
+every platform, which need no C++ runtime.
+"""
 
 import re
-from collections.abc import Iterable, Mapping
-from functools import lru_cache
+from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-import re2
+from pydantic_core import CoreSchema, SchemaValidator, core_schema
 
-# A regular expression, or several that must all match.
+# A regular expression, or several that must all match. Of those, the last one should match the fewest lines.
 Clue: TypeAlias = str | tuple[str, ...]
 
-_LOOKAROUND_START_REGEX: Final = re.compile(r"\(\?<?[=!]")
-_CONTROL_CHARACTER_PATTERN: Final = r"[\x00-\x08\x0a-\x1f]"
-_CACHED_COMBINATIONS: Final = 1024
-_NO_GROUPS: Final[frozenset[str]] = frozenset()
+# The two libraries disagree on letters, digits and spaces outside printable ASCII, so such lines always pass.
+_UNPRINTABLE_PATTERN: Final = r"[^\t -~]"
+_TOKEN_REGEX: Final = re.compile(r"\\.|\(\?<?[=!]|\(\?P<\w+>")
+_ASCII_CLASS_BY_ESCAPE: Final = {  # Unicode classes are slow to compile and to match
+    r"\b": r"(?-u:\b)",
+    r"\d": "[0-9]",
+    r"\s": r"[\t ]",
+    r"\S": "[!-~]",
+    r"\w": "[[:word:]]",
+}
 
 
-class Prefilter:
-    """Finds the groups of clues that a line may match. It may find too many, but never misses one that `re` would."""
+def compile_clues(clues: Iterable[Clue]) -> Callable[[str], bool]:
+    """Return a test of whether a line may match a clue. It may pass too many, but passes all that `re` would."""
+    clues = list(clues)
+    single_patterns = [clue for clue in clues if isinstance(clue, str)]
+    choices = [_build_search("|".join(f"(?:{pattern})" for pattern in [_UNPRINTABLE_PATTERN, *single_patterns]))]
+    choices += [core_schema.chain_schema(list(map(_build_search, clue))) for clue in clues if not isinstance(clue, str)]
+    matches = SchemaValidator(
+        core_schema.union_schema([*choices], mode="left_to_right", auto_collapse=True)
+    ).isinstance_python
+    return lambda line: matches(line) or not line.isascii()  # the library rejects lone surrogates
 
-    def __init__(self, clues_by_group: Mapping[str, Iterable[Clue]]) -> None:
-        self._patterns = re2.Set.SearchSet()
-        self._all_groups = frozenset(clues_by_group)
-        self._control_character = self._add(_CONTROL_CHARACTER_PATTERN)
-        self._clues = [(group, self._add(clue)) for group, clues in clues_by_group.items() for clue in clues]
-        self._patterns.Compile()
-        self._select_groups = lru_cache(_CACHED_COMBINATIONS)(self._select_groups_uncached)
 
-    def find_groups(self, line: str) -> frozenset[str]:
-        """Return the groups of which a clue may match."""
-        if not line.isascii():  # the two libraries disagree on letters, digits and spaces outside printable ASCII
-            return self._all_groups
-        matches = self._patterns.Match(line.encode())
-        return _NO_GROUPS if matches is None else self._select_groups(*matches)
+def _build_search(pattern: str) -> CoreSchema:
+    return core_schema.str_schema(pattern=_TOKEN_REGEX.sub(_translate_token, pattern))
 
-    def _add(self, clue: Clue) -> frozenset[int]:
-        # RE2 has no lookarounds. As an optional group, one matches wherever it did before.
-        patterns = (clue,) if isinstance(clue, str) else clue
-        return frozenset(self._patterns.Add(_LOOKAROUND_START_REGEX.sub("(?:|", pattern)) for pattern in patterns)
 
-    def _select_groups_uncached(self, *matches: int) -> frozenset[str]:
-        matched = frozenset(matches)
-        if self._control_character <= matched:
-            return self._all_groups
-        return frozenset(group for group, patterns in self._clues if patterns <= matched)
+def _translate_token(match: re.Match[str]) -> str:
+    token = match[0]
+    if token.startswith("\\"):
+        return _ASCII_CLASS_BY_ESCAPE.get(token, token)
+    # Names must be unique, and Rust has no lookarounds. As an optional group, one matches wherever it did before.
+    return "(?:" if token.startswith("(?P") else "(?:|"

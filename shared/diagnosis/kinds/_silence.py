@@ -7,19 +7,18 @@ The function has to work in order to report those. The wordings are the rows of 
 import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum, StrEnum
-from functools import cached_property, lru_cache
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from holdfast.shared.kernel_log import Prefilter
+from holdfast.shared.kernel_log import compile_clues
 
 from ._wording import names_vf_request, reports_error, reports_no_response
 
 _TABLE_FILE: Final = Path(__file__).parents[1] / "silence.toml"
 _CLAUSE_END_REGEX: Final = re.compile(r"[,;.!] | - ")
-_CACHED_TEXTS: Final = 4  # several lists are tried on a message and on its first clause
 _MAX_NAME_CHARS: Final = 16  # between the name of a value and the value
 _FAILURE_REGEX: Final = re.compile(r"fail|error|recover", re.IGNORECASE)
 _EIO_REGEX: Final = re.compile(r"-5\b")
@@ -65,13 +64,15 @@ class SilenceRules:
         self._patterns = {name: "|".join(row.pattern for row in rows) for name, rows in table.items()}
 
     @cached_property
-    def _find_lists(self) -> Callable[[str], frozenset[str]]:
-        """The lists that may match a text. `re` would take a hundred times longer to try them all."""
-        clues = {str(name): [rf"(?i)(?:^|[^a-z])(?:{pattern})(?:$|[^a-z])"] for name, pattern in self._patterns.items()}
-        return lru_cache(_CACHED_TEXTS)(Prefilter(clues).find_groups)
+    def _prefilters(self) -> dict[WordList, Callable[[str], bool]]:
+        """For each list, whether it may match a text. `re` would take a hundred times longer to try all its rows."""
+        return {
+            name: compile_clues([rf"(?i)(?:^|[^a-z])(?:{pattern})(?:$|[^a-z])"])
+            for name, pattern in self._patterns.items()
+        }
 
     def _search(self, name: WordList, text: str) -> re.Match[str] | None:
-        if name not in self._find_lists(text):
+        if not self._prefilters[name](text):
             return None
         # Whole words match, which may also be the parts of an identifier.
         return re.search(rf"(?<![a-z])(?:{self._patterns[name]})(?![a-z])", text, re.IGNORECASE)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from holdfast.services.laboratory.bench.logs import generate_flood, generate_noise
 from holdfast.shared.diagnosis import classify_line, diagnose
 from holdfast.shared.diagnosis.kinds import _classifier, _silence, _wording
-from holdfast.shared.kernel_log import LineParser, Prefilter, _line_parser, parse_log, read_logs, strip_timestamp
+from holdfast.shared.kernel_log import LineParser, _line_parser, compile_clues, parse_log, read_logs, strip_timestamp
 from holdfast.shared.kernel_log._patterns import _MESSAGE_PATTERNS
 from holdfast.shared.kernel_log._reader import _LogReader
 from holdfast.shared.kernel_log.resets import FAULT_PATTERNS
@@ -95,14 +95,14 @@ def test_the_prefilter_drops_no_match_of_a_pattern(number, data):
 @settings(max_examples=300, deadline=None)
 def test_the_prefilter_of_the_silence_rules_changes_no_rating(body):
     unfiltered = _silence.SilenceRules(_silence.SILENCE_TABLE)
-    unfiltered._find_lists = lambda _: frozenset(_silence.WordList)
+    unfiltered._prefilters = dict.fromkeys(_silence.WordList, lambda _: True)
 
     assert _silence.rate_silence(body) == unfiltered.rate(body)
 
 
-@pytest.mark.parametrize("line", ["x\u0663", "x\x1fy", "xa", "ax"])
-def test_the_prefilter_finds_what_re_would_and_re2_would_not(line):
-    assert Prefilter({"found": [r"x\d|x\sy|x(?=a)|(?<=a)x"]}).find_groups(line) == {"found"}
+@pytest.mark.parametrize("line", ["x\u0663", "x\x1fy", "xa", "ax", "\udc80x1"])
+def test_the_prefilter_finds_what_re_would_and_rust_would_not(line):
+    assert compile_clues([r"x\d|x\sy|x(?=a)|(?<=a)x"])(line)
 
 
 @given(st.lists(bodies | st.sampled_from(("<b>", "&amp;", "[0m", "lines 1-9", "--More--", "a\r", "^M")), min_size=1))

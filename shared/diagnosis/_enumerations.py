@@ -16,20 +16,23 @@ _BASE_CLASS_BY_DRIVER: Final = {"nvme": "01", "nvidia": "03"}
 class Enumerated(Enum):
     """What the kernel has found at the address of a function."""
 
-    SAME = auto()
-    OTHER_MODEL = auto()  # of the same class, as after a replacement or an FPGA load
-    OTHER_KIND = auto()
+    SAME = auto()  # or its replacement
+    OTHER = auto()
     NOTHING_REAL = auto()
 
 
-def compare_enumerations(found: FunctionFound, before: FunctionFound | None, driver: str) -> Enumerated:
+def compare_enumerations(
+    found: FunctionFound, before: FunctionFound | None, driver: str, *, was_removed: bool
+) -> Enumerated:
     """Compare an enumeration with the last one of the function that worked, or else with the driver that it had."""
-    if before is not None and (found.ids, found.class_code) == (before.ids, before.class_code):
-        return Enumerated.NOTHING_REAL if found.class_code == _ALL_ONES_CLASS else Enumerated.SAME
-    if found.class_code in {_ALL_ONES_CLASS, _NO_CLASS} or found.ids == _PLACEHOLDER_IDS:
+    if found.class_code == _ALL_ONES_CLASS or found.ids == _PLACEHOLDER_IDS:
         return Enumerated.NOTHING_REAL
     if before is not None:
-        return Enumerated.OTHER_MODEL if found.class_code == before.class_code else Enumerated.OTHER_KIND
+        # After a removal, a card of the same class is a replacement, or an FPGA with a new image.
+        is_same = found.class_code == before.class_code and (was_removed or found.ids == before.ids)
+        return Enumerated.SAME if is_same else Enumerated.OTHER
+    if found.class_code == _NO_CLASS:
+        return Enumerated.OTHER
     fits_driver = found.class_code.startswith(_BASE_CLASS_BY_DRIVER.get(driver, ""))
     is_new_bridge = bool(driver) and found.class_code.startswith(_BRIDGE_CLASS)
-    return Enumerated.SAME if fits_driver and not is_new_bridge else Enumerated.OTHER_KIND
+    return Enumerated.SAME if fits_driver and not is_new_bridge else Enumerated.OTHER

@@ -113,7 +113,7 @@ class _HistoryFolder:
         self._dropped_count_by_key = {deduplication_key(flood.last_event): flood.dropped_count for flood in log.floods}
         self._occupied_ports: set[Address] = set()  # ports whose slot reported a card
         self._enumeration_by_function: dict[Address, logged.FunctionFound] = {}
-        self._displaced_functions: set[Address] = set()  # later lines at their address are about another kind of device
+        self._lost_enumeration_by_outage: dict[Outage, logged.FunctionFound | None] = {}
         self._retrained_ports: set[Address] = set()
         self._button_press_by_port: dict[Address, LogEvent] = {}
         self._last_trouble: tuple[LogEvent, list[DeviceRef]] | None = None
@@ -171,10 +171,11 @@ class _HistoryFolder:
             logged_by = (getattr(step.event, "driver", None) for step in outage.troubles if not step.is_from_port_above)
             drivers = (self._tree.driver_of(function, outage.naming_event), *logged_by)
             driver = next((driver_family(name) for name in drivers if name and name not in PCI_CORE_PREFIXES), "")
-            found = compare_enumerations(event, self._enumeration_by_function.get(function), driver)
-        self._displaced_functions.discard(function)
-        if found is Enumerated.SAME:
+            lost = self._lost_enumeration_by_outage.setdefault(outage, self._enumeration_by_function.get(function))
+            found = compare_enumerations(event, lost, driver, was_removed=outage.find_last(Signal.REMOVAL) is not None)
+        if found is not Enumerated.NOTHING_REAL:
             self._enumeration_by_function[function] = event
+        if found is Enumerated.SAME:
             self._signal_with_port(function, Observation(Signal.ENUMERATED, event))
         elif found is Enumerated.NOTHING_REAL:
             text = f"enumerated as {event.ids} with class {event.class_code}"
@@ -183,13 +184,10 @@ class _HistoryFolder:
             self._signal_devices([function], Observation(Signal.OTHER_DEVICE, event))
             if port := self._tree.port_above(function):
                 self._signal_devices([port], Observation(Signal.ENUMERATED, event))
-            if found is Enumerated.OTHER_KIND:
-                self._displaced_functions.add(function)
 
     # --- Delivery ---
 
     def _signal_devices(self, devices: list[DeviceRef], observation: Observation) -> list[Outage]:
-        devices = [device for device in devices if device not in self._displaced_functions]
         outages = [outage for device in devices if (outage := self.histories.apply(device, observation)) is not None]
         if observation.signal is not Signal.CARRIER and any(
             outage.state is not FunctionState.RECOVERED for outage in outages
@@ -492,14 +490,18 @@ class _HistoryFolder:
             self._signal_subtree(event.function, observation)
             self._signal_devices(self._list_instances(event.function), observation)
         elif "bus_numbers_lost" in event.kinds and event.function is not None:
-            # A recovery further up has not restored this port, whatever it has reported.
-            recovered = self.histories.latest_outage_by_device
-            above = (port for port in self._tree.path_to_root(event.function) if port in recovered)
-            self._signal_subtree([event.function, *above][-1], observation)
+            self._signal_subtree(self._find_unrestored_port(event.function), observation)
         elif "link_does_not_train" in event.kinds and event.function is not None:
             self._on_no_link(event.function, event)
         else:
             self._signal_devices(self._devices_of_line(event, device), observation)
+
+    def _find_unrestored_port(self, bridge: Address) -> Address:
+        """Return a bridge that has lost its bus numbers, or the port above it if the recovery of that has lost them."""
+        above = self._tree.port_above(bridge)
+        outage = self.histories.latest_outage_by_device.get(above)
+        end = outage.recovery.end if outage and outage.recovery else None
+        return end.function if isinstance(end, KernelDecision) and end.function == above else bridge
 
     def _find_strongest_signal(self, event: logged.ClassifiedLine, device: DeviceRef) -> Observation | None:
         """Return the strongest signal of a line."""

@@ -12,6 +12,7 @@ from ._tree import DeviceRef
 
 _FAILURE_SIGNALS: Final = frozenset({Signal.FAILURE, Signal.PROBE_DECLINED, Signal.RECOVERY_FAILED})
 _RECOVERY_SIGNALS: Final = frozenset({Signal.ERROR, Signal.RECOVERY_FAILED, Signal.RECOVERY_SKIPPED})
+_ENUMERATION_SIGNALS: Final = frozenset({Signal.ENUMERATED, Signal.OTHER_DEVICE})
 _TROUBLE_SIGNALS: Final = _FAILURE_SIGNALS | {
     Signal.ERROR, Signal.STALL, Signal.UNRECOGNISED, Signal.DEGRADATION, Signal.BLOCKED, Signal.CRASH, Signal.REMOVAL,
     Signal.NO_LINK, Signal.RECOVERY_SKIPPED,
@@ -85,6 +86,11 @@ class Outage(msgspec.Struct, eq=False):
         return removal.event if removal is not None else (own or troubles)[0]
 
     @property
+    def is_displaced(self) -> bool:
+        """Whether another device has taken the address, so that later lines are about that one."""
+        return self.steps[-1].signal is Signal.OTHER_DEVICE
+
+    @property
     def is_only_of_recoveries(self) -> bool:
         """Whether no line shows a fault of the function apart from errors and their recoveries."""
         return all(trouble.signal in _RECOVERY_SIGNALS for trouble in self.troubles)
@@ -154,9 +160,12 @@ class Histories:
             self.first_working_line_by_device.setdefault(device, observation.event.line)
         outage = self.find_open_outage(device)
         previous = self.latest_outage_by_device.get(device)
-        state = NEXT_STATE_BY_STATE_AND_SIGNAL[FunctionState.WORKING if previous is None else previous.state].get(
-            observation.signal
-        )
+        before = FunctionState.WORKING if previous is None else previous.state
+        if outage is not None and outage.is_displaced and observation.signal not in _ENUMERATION_SIGNALS:
+            if observation.signal not in _TROUBLE_SIGNALS:
+                return None  # that the other device works says nothing about the lost one
+            outage, before = None, FunctionState.WORKING
+        state = NEXT_STATE_BY_STATE_AND_SIGNAL[before].get(observation.signal)
         if outage is None and state is not None:
             outage = self.latest_outage_by_device[device] = Outage(device, state, is_first=previous is None)
         elif (

@@ -61,7 +61,9 @@ class LineUnwrapper:
         """Return the kernel log line in a clean line, or None for a line that holds only a record's metadata."""
         text = raw.rstrip("\r\n ")
         start = text.lstrip()[:1]
-        if start == "{" and text.endswith("}") and len(text) > 2:  # noqa: PLR2004 - more than the braces
+        if text == "{":  # a record of `json-pretty`, whose fields are in no fixed order
+            self._tag = ""
+        elif start == "{" and text.endswith("}") and len(text) > 2:  # noqa: PLR2004 - more than the braces
             text = clean_line(_unwrap_json_record(text))
         elif '","' in text:
             text = _unwrap_csv_row(text)

@@ -6,7 +6,7 @@ Down" is the kernel's conclusion. It counts as a hardware event only if no error
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from itertools import groupby, islice
+from itertools import groupby, islice, takewhile
 from typing import Final, TypeAlias
 
 import msgspec
@@ -304,4 +304,5 @@ def _count_runs_of_replacement(categories: list[str | None], *, is_repeated: boo
     """Return how many runs after a press are an orderly removal and the next insertion. A second press cancels."""
     if is_repeated and categories[:1] != ["here"]:
         return 0
-    return categories.index("here") + 1 if "here" in categories else len(categories)
+    before_fault = list(takewhile(lambda category: category != "fault", categories))
+    return before_fault.index("here") + 1 if "here" in before_fault else len(before_fault)

@@ -45,9 +45,25 @@ def test_only_the_same_device_is_back(before, enumeration):
 
 
 def test_another_model_is_no_return():
-    status = status_of(found(), PULLED, *INSERTED, found("10de:20b2"), step_s=1)
+    assert status_of(found(), LOST, found("10de:20b2")).state == "failed"
+
+
+def test_a_card_of_the_same_class_replaces_a_removed_one():
+    assert status_of(found(), PULLED, *INSERTED, found("10de:20b2"), step_s=1).state == "recovered"
+
+
+@pytest.mark.parametrize("class_code", ["120000", "000000"])
+def test_a_card_of_another_class_does_not(class_code):
+    status = status_of(found(), PULLED, *INSERTED, found("10ee:5004", class_code), step_s=1)
     assert (status.state, status.was_removed) == ("unknown", True)
     assert "another device has its address" in status.summary
+
+
+def test_the_failure_of_the_new_device_is_seen_and_so_is_its_return():
+    drive = found("144d:a824", "010802")
+    lines = found(), PULLED, *INSERTED, drive, f"nvme {GPU}: not ready 65535ms after FLR; giving up"
+    assert status_of(*lines).state == "failed"
+    assert status_of(*lines, drive).state == "recovered"
 
 
 def test_another_kind_of_device_that_works_does_not_revive_a_lost_one():
@@ -86,6 +102,11 @@ def test_only_the_kernels_records_of_a_journal_count(transport):
         assert bool(diagnose_text(f"{stamp(found(), step_s=1)}{text}\n").functions) is (transport == "kernel")
 
 
+def test_a_programs_record_does_not_hide_the_next_one_of_the_kernel():
+    records = {"_TRANSPORT": "journal", "MESSAGE": "Started."}, {"MESSAGE": ERROR, "_TRANSPORT": "kernel"}
+    assert diagnose_text("".join(json.dumps(record, indent="\t") + "\n" for record in records)).functions
+
+
 def report(driver):
     return (
         f"{PORT}: AER: Uncorrectable (Non-Fatal) error message received from {GPU}",
@@ -117,3 +138,10 @@ def test_an_orderly_removal_is_not_replayed(press, next_card):
     text = stamp(found(), f"{PORT}: pciehp: Slot(7): {press}", *next_card)
     (log,) = read_logs(io.BytesIO(text.encode()), "log", classify_line)
     assert not make_replay_plans(log)
+
+
+def test_a_power_fault_after_a_button_press_is_replayed():
+    slot = f"{PORT}: pciehp: Slot(7):"
+    text = stamp(found(), f"{slot} Button press: will power on in 5 sec", f"{slot} Power fault", step_s=5)
+    (log,) = read_logs(io.BytesIO(text.encode()), "log", classify_line)
+    assert make_replay_plans(log)

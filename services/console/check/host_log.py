@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Final
 
 import msgspec
 
-from holdfast.services.console.offline.source import FIRST_KERNEL_MESSAGE, read_boot_log, read_ring_buffer
+from holdfast.services.console.offline.source import FIRST_KERNEL_MESSAGE, is_behind, read_boot_log, read_ring_buffer
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.health_rules.losses import WHOLE_LOG, Binding, LostFunction
 
@@ -61,7 +61,7 @@ class _CachedResult(msgspec.Struct, frozen=True, kw_only=True):
 
     losses: LoggedLosses
     position: _Position
-    lacks_journal: bool  # the ring buffer had wrapped, and the journal could not replace it
+    lacks_journal: bool  # the ring buffer had wrapped, and the journal could not replace all of it
     ends: dict[str, float]
     bindings: dict[str, Binding]
     settings: dict[str, str]
@@ -126,7 +126,7 @@ def _evaluate(
     result = _CachedResult(
         losses=losses,
         position=_Position.at_end_of(ring_buffer),
-        lacks_journal=boot_log is None,
+        lacks_journal=boot_log is None or is_behind(boot_log, ring_buffer),
         ends=ends,
         bindings=bindings,
         settings=read_limit_settings(),

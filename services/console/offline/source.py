@@ -1,6 +1,7 @@
 """The offline sources of a command: config space from `--lspci` or `--sysfs`, and this host's kernel log."""
 
 import contextlib
+import re
 import shutil
 import subprocess
 from collections.abc import Collection, Iterator
@@ -65,6 +66,7 @@ _DMESG: Final = ("dmesg",)
 _DMESG_COMMANDS: Final = ((_THIS_BOOT, _DMESG),)
 _BOOT_JOURNAL: Final = ("journalctl", "-k", "-b", "0", "-q", "-o", "short-monotonic", "-n", "50000")
 FIRST_KERNEL_MESSAGE: Final = b"Linux version "
+_LAST_TIMESTAMP_REGEX: Final = re.compile(rb".*^\[ *(\d+\.\d+)\]", re.DOTALL | re.MULTILINE)
 _LOG_TIMEOUT_S: Final = 3.0
 
 
@@ -84,6 +86,16 @@ def read_boot_log(ring_buffer: bytes) -> bytes | None:
         if journal.strip() and newest in journal:
             return journal
     return None
+
+
+def is_behind(boot_log: bytes, ring_buffer: bytes) -> bool:
+    """Return whether the journal lacks the newest lines, which their text does not show if the kernel repeats it."""
+    return _read_last_timestamp(boot_log) < _read_last_timestamp(ring_buffer)
+
+
+def _read_last_timestamp(log: bytes) -> float:
+    found = _LAST_TIMESTAMP_REGEX.match(log)
+    return float(found[1]) if found else 0.0
 
 
 def _run_log_command(command: tuple[str, ...]) -> bytes:

@@ -59,6 +59,16 @@ def test_a_loss_is_found_in_the_journal_if_the_ring_buffer_has_overwritten_it_si
     assert check_with_log(host, LATER) == 1
 
 
+def test_a_journal_that_is_behind_is_read_again(host):
+    noise = "overlayfs: idmapped layers are currently not supported\n"
+    old, new = f"[   50.000000] {noise}", f"{FAILURE}[ 9000.000000] {noise}"
+    (host / "journalctl.txt").write_text(BOOT + old)
+    check_with_log(host, old + new)
+    (host / "journalctl.txt").write_text(BOOT + old + new)
+
+    assert check_with_log(host, old + new) == 1
+
+
 def test_a_journal_that_could_not_be_read_is_tried_again(host):
     assert check_with_log(host, LATER) == 0
     (host / "journalctl.txt").write_text(BOOT + FAILURE + LATER)

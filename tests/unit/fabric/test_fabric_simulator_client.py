@@ -1,11 +1,12 @@
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 import msgpack
 import pytest
 import uvloop
 
-from holdfast.services.fabric.hardware.interface import ConfigSpan
+from holdfast.services.fabric.hardware.interface import ConfigSpan, EdrNotified, HardwareAvailable
 from holdfast.services.fabric.hardware.simulator_client import SimulatorClient, SimulatorRequestError
 from holdfast.shared.pcie import Address
 from holdfast.shared.runtime import timeouts
@@ -60,3 +61,19 @@ async def test_rejected_request_suggests_a_release_mismatch(tmp_path: Path) -> N
             await hardware.read(VENDOR)
         running.cancel()
         await asyncio.wait((running,))
+
+
+async def test_a_connection_is_reported_before_its_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def connect_and_receive(make_socket, _):
+        socket = make_socket()
+        socket.connection_made(mock.Mock())
+        socket.data_received(msgpack.packb(["edr", "0000:00:01.0"]))  # uvloop may do so before the caller runs again
+        return None, socket
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_unix_connection", connect_and_receive)
+    events = asyncio.Queue()
+    running = asyncio.create_task(SimulatorClient("unused").run(events.put_nowait))
+
+    assert [type(await events.get()) for _ in range(2)] == [HardwareAvailable, EdrNotified]
+    running.cancel()
+    await asyncio.wait((running,))

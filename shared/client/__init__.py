@@ -45,7 +45,7 @@ from ._outcome import (
     run_recovery_request,
     wait_for_outcome,
 )
-from ._previews import plan_reset, preview_hold, preview_port, preview_power_off, split_overrides
+from ._previews import plan_reset, preview_hold, preview_port, preview_power_off, require_decision, split_overrides
 from ._refusals import RequestRefused, exit_code_of_verdicts, refusal_to_failure
 from ._root_keys import advertise_root_keys
 from ._services import ServicesReport, ServiceState, assess_services, list_instances, report_services

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.base.errors import Failure
+from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import LeasePreview, PreviewLease, Priority, make_unmatched_refusal
@@ -18,6 +18,17 @@ from ._session import Session, requester_name, seconds_until
 
 _BUSY_POLL_S: Final = 0.5
 _LASTING_REASONS: Final = frozenset({Reason.IN_USE, Reason.POLICY, Reason.QUARANTINED})
+
+
+def require_decision(session: Session, preview: LeasePreview | None, what: str) -> LeasePreview:
+    """Return the preview. Raises Failure if the host cannot give one, because no answer must not pass for approval."""
+    if preview is None or not preview.knows_intent:
+        raise Failure(
+            ExitCode.POLICY,
+            f"{what}: host {session.host} runs an older release, which cannot report what this would break; "
+            "upgrade it, or run its own `holdfast` command",
+        )
+    return preview
 
 
 async def preview_port(session: Session, port: Address) -> LeasePreview | None:
@@ -40,7 +51,8 @@ async def plan_reset(session: Session, request: PlanReset, *, what: str) -> Rese
 async def preview_power_off(session: Session, port: Address, overrides: Sequence[str]) -> LeasePreview:
     """Return the decision on switching a slot off. Raises Failure."""
     request = PreviewLease.for_power_off(port, tuple(overrides), requester_name())
-    return await session.call("fabric.preview", request, LeasePreview, what=f"power off {port}")
+    what = f"power off {port}"
+    return require_decision(session, await session.call("fabric.preview", request, LeasePreview, what=what), what)
 
 
 async def preview_hold(session: Session, port: Address, options: HoldOptions) -> LeasePreview:
@@ -49,7 +61,8 @@ async def preview_hold(session: Session, port: Address, options: HoldOptions) ->
     request = PreviewLease(
         port=port, quiet_errors=options.disable_error_reporting, overrides=options.overrides, intent=intent
     )
-    return await session.call("fabric.preview", request, LeasePreview, what=f"hold {port}", repeats=True)
+    preview = await session.call("fabric.preview", request, LeasePreview, what=f"hold {port}", repeats=True)
+    return require_decision(session, preview, f"hold {port}")
 
 
 async def check_all_ports(

@@ -1,4 +1,4 @@
-"""The README's tour, and then a reader's next steps. The tests share one stack, and run in order."""
+"""The tour, and then a reader's next steps. The tests share one stack, and run in order."""
 
 import base64
 import json
@@ -14,7 +14,7 @@ from tests.browser import chromium
 from tests.deploy import engine
 from tests.deploy.host import Host
 from tests.deploy.reader import as_typed
-from tests.docs.blocks import ROOT
+from tests.docs.blocks import ROOT, TOUR_PAGE
 from tests.docs.shell import DocShell
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
@@ -73,7 +73,7 @@ def test_the_tour_ends_healthy_and_the_web_ui_shows_what_has_happened(stack, fol
     variables = {name: value for name, value in stack.environment.items() if name != "PATH"}
     shell = DocShell(folder, **variables, COMPOSE_PROJECT_NAME=stack.project)
     shell.environment["COMPOSE_FILE"] = str(stack.files / "compose.yaml")
-    shell.run_commands(as_typed(ROOT / "README.md", shell))
+    shell.run_commands(as_typed(TOUR_PAGE, shell))
     assert_healthy(stack)
     items = read_web_ui(stack)
     findings = [item for name, item in items.items() if name.startswith("finding/")]
@@ -88,8 +88,8 @@ def test_the_tour_ends_healthy_and_the_web_ui_shows_what_has_happened(stack, fol
     assert lanes["step verify"]["end"] <= lanes["no coordinator"]["start"]
 
 
-async def test_a_browser_shows_the_failed_recovery_that_the_readme_explains(stack):
-    """With SCREENSHOTS=DIR, this also saves the README's picture, web-ui.png."""
+async def test_a_browser_shows_the_failed_recovery_that_the_tour_explains(stack):
+    """With SCREENSHOTS=DIR, this also saves the tour's picture, web-ui.png."""
     password = (Path(stack.environment["HOLDFAST_KEYS"]) / "page.password").read_text().strip()
     login = base64.b64encode(f"me:{password}".encode()).decode()
     async with chromium() as tab:

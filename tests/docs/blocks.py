@@ -1,7 +1,8 @@
 """Read the documentation pages and the commands in them.
 
 A ```console block has commands after `$ `, each followed by its output, in which `…` matches any text. A command
-must succeed, unless it ends with `# exits with N`. A ```python block is one program. `<!-- needs: X -->` above a
+must succeed, unless it ends with `# exits with N`. A line that ends with `&&` or `|` continues on the next.
+A ```python block is one program. `<!-- needs: X -->` above a
 block names a prerequisite. A block in a numbered step is indented.
 """
 
@@ -21,12 +22,14 @@ PAGES: Final = (
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "contributing").glob("*.md")),
 )
+TOUR_PAGE: Final = ROOT / "docs/tour.md"
 RACES_PAGE: Final = ROOT / "docs/races.md"
 TASK_PAGES: Final = tuple(page for page in PAGES if page.parent == ROOT / "docs")
 _BLOCK: Final = re.compile(
     r"(?:<!-- needs: ([^>]+) -->\n)?^ *```(console|python)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL
 )
 _EXIT_CODE: Final = re.compile(r"# exits with (\d+)$")
+_COMMAND_END: Final = re.compile(r"(?<![|])(?<!&&)\n")
 _PROMPT: Final = re.compile(r"^\$ ", re.MULTILINE)
 _SHELL_OPERATORS: Final = frozenset("|&;()<>")
 
@@ -44,6 +47,7 @@ class KeysNeed(StrEnum):
     """The prerequisites of the blocks that tests/docs/test_keys_and_hub.py runs."""
 
     KEYS = "the keys of a host"
+    ADMIN = "the admin key"
     NEW_HUB = "a new hub"
     HUB = "a hub"
     JOINED_HOST = "a host that has joined"
@@ -97,8 +101,8 @@ def commands_that_need(need: str, *pages: Path) -> list[Command]:
 
 
 def _split_command(text: str) -> tuple[str, str]:
-    line, _, output = text.partition("\n")
-    return line, output
+    line, *output = _COMMAND_END.split(text, maxsplit=1)
+    return line, "".join(output)
 
 
 def holdfast_invocations(line: str) -> Iterator[list[str]]:

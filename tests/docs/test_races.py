@@ -17,7 +17,7 @@ from holdfast.services.console.commands.injection_file import list_races
 from holdfast.services.laboratory.simulation.invariants.views import check_history_rows, check_lease_views
 from holdfast.shared.command.connection import open_session
 from holdfast.shared.settings.target import BusTarget
-from tests.docs.blocks import RACES_PAGE, ROOT, Command, commands_that_need, read_blocks
+from tests.docs.blocks import RACES_PAGE, ROOT, TOUR_PAGE, Command, commands_that_need, read_blocks
 from tests.docs.shell import DocShell
 from tests.docs.simulator_shell import SimulatorShell
 
@@ -63,11 +63,21 @@ def test_each_race_prints_its_lines_and_leaves_the_host_healthy(shell, seed):
 @pytest.mark.system
 @pytest.mark.parametrize("_round", range(ROUNDS))
 def test_the_tour_has_the_race_that_it_describes(shell, _round):
-    _, _, program, logs, *_ = commands_that_need("Docker", ROOT / "README.md")
+    _, _, program, logs, *_ = commands_that_need("Docker", TOUR_PAGE)
     without_keys = re.sub(r"    tls = .*\n|, nkeys_seed=.*(?=\))", "", program.line)
     line = without_keys.replace("nats://127.0.0.1:4222", shell.environment["HOLDFAST_NATS_URL"])
     shell.run_commands([Command(line, "injected"), Command("sleep 3; holdfast logs", logs.output)])
     assert_views_are_true(shell, request_count=0)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("_round", range(ROUNDS))
+def test_the_readme_has_the_race_that_it_describes(shell, _round):
+    _, _, *commands, _ = commands_that_need("Docker", ROOT / "README.md")
+    inject, logs = (
+        command._replace(line=command.line.removeprefix("docker-compose run --rm ")) for command in commands
+    )
+    shell.run_commands([inject, Command("sleep 3", ""), logs])
 
 
 @pytest.mark.system

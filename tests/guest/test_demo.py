@@ -1,4 +1,4 @@
-"""`make demo-guest` shows the table at the top of the README."""
+"""`make demo-guest` shows the table of the README."""
 
 import re
 import subprocess

@@ -5,15 +5,15 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 
 import pytest
 
 from tests.deploy.checkout import copy_checkout
 from tests.deploy.conftest import _free_port, free_ports
 from tests.deploy.reader import as_typed, docker_commands
-from tests.docs.blocks import PAGES, ROOT, Command
+from tests.docs.blocks import PAGES, ROOT, Command, commands_that_need
 from tests.docs.shell import DocShell
+from tests.own_ca import issue_certificate
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
 
@@ -51,9 +51,7 @@ def test_readme_needs_only_docker_and_works_twice_and_after_down_with_volumes(sh
     owner = os.getuid() or OTHER_USER  # as root, use a checkout that belongs to another user
     for file in (shell.folder / "deploy", *(shell.folder / "deploy").rglob("*")):
         os.chown(file, owner, -1)
-    commands = [
-        Command(re.sub("^python ", f"{sys.executable} ", typed), shown) for typed, shown in as_typed(README, shell)
-    ] + [Command("docker-compose down", "")]
+    commands = [*as_typed(README, shell), Command("docker-compose down", "")]
     try:
         first_up = shell.run_script("\n".join(command.line for command in commands[:2]) + "\ndocker-compose logs")
         assert "ready" in first_up
@@ -76,6 +74,44 @@ def test_readme_needs_only_docker_and_works_twice_and_after_down_with_volumes(sh
 )
 def test_docker_examples_work(page, shell):
     shell.run_commands(as_typed(page, shell))
+
+
+def test_a_backup_restores_the_keys_and_the_history_in_a_new_stack(shell):
+    def follow(action):
+        commands = commands_that_need(f"a Compose stack to {action}", ROOT / "docs/backup.md")
+        return [Command(command.line.replace("~", str(shell.folder)), "") for command in commands]
+
+    up, history = Command("docker-compose up -d", ""), "docker-compose run --rm holdfast history"
+    reset = "docker-compose run --rm holdfast reset {} --yes"
+    shell.run_commands(
+        [
+            *(Command("cd deploy", ""), up, Command(reset.format("5e:00.0"), "kept")),
+            *follow("back up"),
+            Command("cp keys/operator.nk .. && docker-compose down --volumes && rm -r keys", ""),
+            *(up, Command(reset.format("04:00.0"), "kept")),
+            *follow("restore"),
+            Command("cmp keys/operator.nk ../operator.nk", ""),
+            Command(reset.format("05:00.0"), "kept"),
+            Command(history, "5e:00.0 … 05:00.0"),
+            Command(f"{history} | grep 04:00.0  # exits with 1", ""),
+            Command("docker-compose run --rm holdfast status", "host lab: healthy"),
+        ]
+    )
+
+
+def test_a_leaked_key_is_replaced_and_the_users_own_ca_is_used(shell):
+    issued = issue_certificate(shell.folder / "issued")
+    status = "docker-compose run --rm -v $PWD/../leaked.nk:/leaked.nk:ro holdfast status"
+    shell.run_commands(
+        [
+            Command("cd deploy && docker-compose up -d && cp keys/operator.nk ../leaked.nk", ""),
+            Command("docker-compose run --rm keys revoke /keys operator.nk", "has a new key"),
+            Command(f"cp {issued}/* keys && docker-compose down && docker-compose up -d", ""),
+            Command(f"{status} --credential /leaked.nk  # exits with 77", ""),
+            Command(status, "host lab: healthy"),
+            Command(f"cmp {issued}/server.pem keys/server.pem", ""),
+        ]
+    )
 
 
 @pytest.mark.parametrize("variable", ["HOLDFAST_PORT", "HOLDFAST_MONITOR_PORT", "HOLDFAST_PAGE_PORT"])

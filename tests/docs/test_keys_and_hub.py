@@ -9,9 +9,12 @@ from typing import Final
 import pytest
 
 from holdfast.services.laboratory.stack import monitor
+from holdfast.shared.runtime import Settings, connect
 from tests.docs.blocks import TASK_PAGES, Command, KeysNeed, commands_that_need
 from tests.docs.shell import DocShell
 from tests.integration.fleet.rig import Fleet, eventually, run
+from tests.integration.secured import SecuredServer
+from tests.own_ca import issue_certificate
 
 pytestmark = [pytest.mark.system, pytest.mark.campaign, pytest.mark.timeout(600)]
 HOST: Final = "node7"
@@ -32,7 +35,15 @@ def run_relocated(shell: DocShell, need: KeysNeed, replacements: Mapping[str, st
 
 async def test_keys(tmp_path: Path) -> None:
     await run("keys", "init", tmp_path / "keys")
-    run_relocated(DocShell(tmp_path), KeysNeed.KEYS, {"/etc/holdfast/keys": str(tmp_path / "keys")})
+    issued = issue_certificate(tmp_path / "issued")
+    relocated = {"/etc/holdfast/keys": str(tmp_path / "keys")}
+    run_relocated(DocShell(tmp_path), KeysNeed.KEYS, relocated)
+    assert (tmp_path / "keys/server.pem").read_bytes() == (issued / "server.pem").read_bytes()
+
+    async with SecuredServer(tmp_path / "nats", tmp_path / "keys") as server:
+        await (await connect(Settings.from_env("fabric", server.settings("fabric-lab")), "fabric")).close()
+        shell = DocShell(tmp_path, **server.settings("operator"))
+        await asyncio.to_thread(run_relocated, shell, KeysNeed.ADMIN, relocated)
 
 
 async def test_hub(tmp_path: Path) -> None:

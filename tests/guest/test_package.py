@@ -8,6 +8,7 @@ import pytest
 
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.protocol.fabric import Mode
+from tests.docs.blocks import ROOT, commands_that_need
 
 from . import debian
 from .guest import Guest
@@ -91,6 +92,25 @@ def test_a_service_starts_although_its_reset_is_refused(installed: Guest) -> Non
         "systemctl daemon-reload; systemctl start vm; test -e /run/vm"
     )
     assert f"{CARD_1} failed with exit code {ExitCode.POLICY:d}" in installed.run("cat /run/vm.log")
+
+
+def test_a_backup_restores_the_keys_and_the_history(installed: Guest) -> None:
+    def follow(action):
+        commands = commands_that_need(f"a host to {action}", ROOT / "docs/backup.md")
+        debian.run_slow_command(installed, "\n".join(command.line for command in commands))
+
+    before = "holdfast history --json | head -n 1; cat /etc/holdfast/keys/operator.nk"
+    saved = installed.run(before)
+    follow("back up")
+    debian.run_slow_command(
+        installed,
+        "systemctl stop holdfast.target holdfast-nats; rm -r /etc/holdfast/keys /var/lib/private/holdfast-nats; "
+        "systemctl start holdfast.target",
+    )
+    assert installed.run(before) != saved
+    follow("restore")
+    assert installed.run(before) == saved
+    assert CARD_1 in installed.run("holdfast status")
 
 
 def test_policy_rc_d_can_forbid_the_restart_and_the_stop(installed: Guest) -> None:

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -28,6 +27,7 @@ from holdfast.shared.protocol import encode, subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import wall_clock
+from tests.docs.blocks import commands_that_need
 from tests.integration.bench import LONG_TIMEOUTS
 from tests.integration.cli import Cli
 from tests.topologies import slot
@@ -64,11 +64,11 @@ async def run(*arguments, code=0, **environment):
     return out, err
 
 
-def follow_manual(word, directory, backup):
-    """Run the manual's one `tar` command with this option, on a hub in another place."""
-    (line,) = re.findall(rf"^ *\$ (.*tar .*{word} .*)$", MANUAL.read_text(), re.MULTILINE)
-    line = line.replace("/etc/holdfast/hub", str(directory)).replace("/root/holdfast-hub.tar", str(backup))
-    subprocess.run(("sh", "-c", line), check=True)
+def follow_manual(action, directory, backup):
+    """Run the manual's command to "back up" or to "restore" a hub that is in another place, without systemd."""
+    (command,) = commands_that_need(f"a hub to {action}", MANUAL)
+    line = command.line.replace("/etc/holdfast/hub", str(directory)).replace("/root/holdfast-hub", str(backup))
+    subprocess.run(("sh", "-c", line.replace("systemctl", "true")), check=True)
 
 
 async def stored_sequences(fleet, host, count):

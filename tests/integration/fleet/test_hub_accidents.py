@@ -97,7 +97,7 @@ async def test_a_backup_that_is_older_than_the_store_undoes_nothing(tmp_path):
         gone = await fleet.add("gone")
         await run("keys", "add", hub, "alice")
         shutil.copy(hub / "viewer-alice.nk", hub.parent / "alice.nk")
-        follow_manual("--create", hub, backup)
+        follow_manual("back up", hub, backup)
         await run("hub", "revoke", "gone", "--directory", hub)
         await run("keys", "revoke", hub, "alice")
         await run("keys", "add", hub, "bob")
@@ -105,7 +105,7 @@ async def test_a_backup_that_is_older_than_the_store_undoes_nothing(tmp_path):
 
         server.kill()
         shutil.rmtree(hub)
-        follow_manual("--extract", hub, backup)
+        follow_manual("restore", hub, backup)
         await server.start()
         _, err = await run("hub", "init", "--directory", hub)
         for text in (
@@ -121,7 +121,7 @@ async def test_a_backup_that_is_older_than_the_store_undoes_nothing(tmp_path):
         await fleet.on_hub("hosts", key="../alice", code=ExitCode.DENIED)
         await fleet.join(late, "late")
 
-        follow_manual("--extract", hub, backup)  # and `hub init` is forgotten
+        follow_manual("restore", hub, backup)  # and `hub init` is forgotten
         await fleet.add("next")
         assert hub_store.read_hub(hub).active_hosts == ("late", "next")
 

@@ -33,7 +33,7 @@ async def test_no_command_after_a_restore_lowers_a_limit(tmp_path):
         (server,) = fleet.servers
         hub, backup = server.directory, tmp_path / "backup.tar"
         await fleet.add("a")
-        follow_manual("--create", hub, backup)
+        follow_manual("back up", hub, backup)
         await run("hub", "init", *RAISED, "--directory", hub)
         for command in (
             ("hub", "init", "--directory", hub),
@@ -42,19 +42,19 @@ async def test_no_command_after_a_restore_lowers_a_limit(tmp_path):
             ("keys", "add", hub, "alice"),
             ("keys", "revoke", hub, "alice"),
         ):
-            follow_manual("--extract", hub, backup)
+            follow_manual("restore", hub, backup)
             _, err = await run(*command)
             assert await read_limits(server) == (730, 20), command
             assert "`holdfast hub init --history-days 90`" in err
             assert "`holdfast hub init --history-gb 16`" in err
         assert "--history" not in (await run("hub", "init", "--directory", hub))[1]
 
-        follow_manual("--extract", hub, backup)
+        follow_manual("restore", hub, backup)
         _, err = await run("hub", "init", "--history-gb", 2, "--directory", hub)
         assert "from 20 to 2 GB: the stored events still fit" in err
         assert await read_limits(server) == (730, 2)
 
-        follow_manual("--extract", hub, backup)  # which now has the larger size
+        follow_manual("restore", hub, backup)  # which now has the larger size
         _, err = await run("hub", "init", "--directory", hub)
         assert "`holdfast hub init --history-gb 2`" in err
         assert await read_limits(server) == (730, 16)

@@ -2,7 +2,7 @@
 services:
   # Every container of Holdfast's image: read-only except for volumes, and without any privileges.
   container:
-    image: &image ${HOLDFAST_IMAGE:-holdfast:0.10.0}
+    image: &image ${HOLDFAST_IMAGE:-holdfast:0.11.0}
     # Process 1 ignores SIGTERM until it has installed a handler. With an init process, a container that is stopped in
     # its first second exits at once (143), and is not killed at the end of its grace period.
     init: true
@@ -69,7 +69,7 @@ services:
     volumes:
       - {type: bind, source: ./nats/json-log, target: /etc/nats/json-log, read_only: true}
     # With these labels a new release recreates the server, which then reads the renewed permissions.
-    labels: &release {holdfast.image: *image, holdfast.release: 0.10.0}
+    labels: &release {holdfast.image: *image, holdfast.release: 0.11.0}
     environment:
       GOMAXPROCS: 16  # with one thread per core, heartbeats queue behind a flood
       HOLDFAST_LOG_FORMAT: ${HOLDFAST_LOG_FORMAT:-json}

@@ -1,3 +1,3 @@
 """The version of Holdfast, used for the wheel, the Debian package and each service's own report."""
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"

@@ -17,6 +17,7 @@ from holdfast.shared.protocol import ProtocolError
 from holdfast.shared.runtime import Bus, BusError, wait_for_first, wall_clock
 from holdfast.shared.settings.target import BusTarget
 
+from .event_rows import drop_earlier_errors
 from .host_view import MAX_AGE_S, NOT_READ_YET, HostObservations, build_host_view
 from .port_rows import build_port_rows
 from .view_state import ViewState
@@ -103,8 +104,9 @@ class HostWatch:
             counters = {
                 str(address): {"function": address, **counts} for address, counts in activity.error_counts.items()
             }
-            self._view_state.replace_items(f"story/{host}", activity.summarize())
-            self._view_state.replace_items(f"event/{host}", activity.build_event_rows())
+            summaries = activity.summarize()
+            self._view_state.replace_items(f"story/{host}", summaries)
+            self._view_state.replace_items(f"event/{host}", drop_earlier_errors(activity.build_event_rows(), summaries))
             self._view_state.replace_items(f"finding/{host}", findings)
             self._view_state.replace_items(f"errors/{host}", counters)
             self._observed.counting_since = activity.first_event_at

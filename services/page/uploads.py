@@ -27,7 +27,7 @@ class _InMemoryParser(MultiPartParser):
 
 
 async def read_uploads(request: Request) -> list[tuple[str, bytes]]:
-    """Return the name and content of each field that is not empty; nothing if the body is not a valid form.
+    """Return the name and content of each file and of any pasted text; nothing if the body is not a valid form.
 
     Raises UploadTooLargeError.
     """
@@ -45,7 +45,7 @@ async def read_uploads(request: Request) -> list[tuple[str, bytes]]:
         else:
             name = _PASTED_TEXT_NAME
             content = field.encode()
-        if content.strip():
+        if content.strip() or name != _PASTED_TEXT_NAME:
             uploads.append((name, content))
     await form.close()
     return uploads

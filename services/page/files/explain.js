@@ -1,6 +1,6 @@
 // The form that explains a pasted, chosen or dropped kernel log.
 
-import { byId, capitalize, element, setText } from "./dom.js";
+import { byId, element, setText } from "./dom.js";
 import { ConnectionError, request } from "./requests.js";
 import { requestRender, server } from "./state.js";
 
@@ -22,7 +22,7 @@ export function renderExplain() {
   const seconds = running && Math.floor((performance.now() - running.startedAt) / 1000);
   const state = server.connected ? `${seconds} s` : "no connection to the web UI's server";
   setText(byId("explain-progress"), running ? `Explaining the log… ${state}` : "");
-  setText(byId("upload-error"), capitalize(failure?.message ?? ""));
+  setText(byId("upload-error"), failure ? `Cannot explain the log: ${failure.message}` : "");
 }
 
 // The report is loaded into a new frame. Navigating a frame would add to the browser's history.

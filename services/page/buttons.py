@@ -26,7 +26,7 @@ _LOAD_BITSTREAM_SCRIPT: Final = str(DATA_DIRECTORY / "load-bitstream.sh")
 # `{port}` and `{card}` are filled in with addresses.
 BUTTON_COMMANDS: Final[Mapping[str, tuple[str, ...]]] = {
     "error": ("inject", "error", "{card}", "--name", "MalfTLP", "--severity", "fatal"),
-    "reset": ("reset", "{card}", "--yes"),
+    "reset": ("reset", "{card}", "--escalate", "--yes"),
     "hold": ("hold", "{port}", "--", _LOAD_BITSTREAM_SCRIPT, "{card}"),
     "drop": ("inject", "link_flap", "{card}", "--for", "3"),
     "pull": ("inject", "remove", "{port}"),

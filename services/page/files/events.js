@@ -4,7 +4,7 @@ import { anchor, badge, byId, capitalize, element, formatDate, formatDuration, p
 import { disconnectedLabel } from "./overview.js";
 import { getFilter, matchesFilter, portOfRow, urlOf } from "./selection.js";
 import { arePortsStale, causeLabel, describePastDevice, getHost, getLease, isLeaseOpen, listItems } from "./state.js";
-import { newestFirst, portName } from "./state.js";
+import { lastEndedFirst, newestFirst, portName } from "./state.js";
 
 const SEVERITIES = ["info", "warning", "error"];
 const SEVERITY_STYLES = { info: "idle", warning: "degraded", error: "failed" };
@@ -15,7 +15,7 @@ export function renderEvents(selection) {
   const rows = listItems("event", host).filter((row) => !port || portOfRow(host, row) === port);
   const shown = rows
     .filter((row) => SEVERITIES.indexOf(row.severity) >= minimum)
-    .sort(newestFirst)
+    .sort((a, b) => newestFirst(a, b) || lastEndedFirst(getLease(host, a.lease), getLease(host, b.lease)))
     .map((row) => buildEventModel(selection, row))
     .filter((model) => matchesFilter("events", [model.severity, model.port, ...model.texts]));
   renderList(byId("event-rows"), shown, buildRow);

@@ -9,8 +9,7 @@ const AGE_UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 const rank = (host) => HEALTH_BEST_TO_WORST.indexOf(host.health);
 
-// `missing` is the host in the URL if there is no such host.
-export function renderHosts({ missing }) {
+export function renderHosts() {
   const hosts = listSummaries().sort((a, b) => rank(b) - rank(a) || byName(a.host, b.host));
   const staleReason = server.connected ? getOverview().stale_reason : "no connection to the web UI's server";
   renderBanner(hosts, staleReason);
@@ -25,7 +24,6 @@ export function renderHosts({ missing }) {
   const { read_at: readAt } = getOverview();
   setText(byId("hosts-stale"), disconnectedLabel() || (staleReason && readAt ? `Stale since ${formatDate(readAt)}` : ""));
   setText(byId("hosts-note"), `${shown.length < hosts.length ? `${shown.length} of ` : ""}${plural(hosts.length, "host")}`);
-  setText(byId("missing-host"), missing ? `There is no host ${missing}.` : "");
   setText(byId("no-hosts"), hosts.length && !shown.length ? "No host matches the filter." : "");
 }
 

@@ -14,7 +14,7 @@ const COUNTERS = { correctable: "Correctable", nonfatal: "Non-fatal", fatal: "Fa
 const recentlyBusy = new Map(); // host and port → its last busy status, and until when that is shown
 
 // Return what each row shows, in the order of the tree.
-export function buildPortModels({ host, port: selected }) {
+export function buildPortModels({ host, chosenPort }) {
   const openLeases = new Map();
   for (const lease of listLeases(host).reverse()) if (isLeaseOpen(host, lease)) openLeases.set(lease.port, lease);
   const ports = listPorts(host);
@@ -26,7 +26,7 @@ export function buildPortModels({ host, port: selected }) {
   }
   const flatten = (parent, depth) => {
     const subtrees = (children.get(parent) ?? []).map((port) => [
-      { ...buildPortModel(host, port, openLeases.get(port.port)), depth, isSelected: port.port === selected },
+      { ...buildPortModel(host, port, openLeases.get(port.port)), depth, isSelected: port.port === chosenPort },
       ...flatten(port.port, depth + 1),
     ]);
     if (ports.length > MANY_PORTS) subtrees.sort((a, b) => worstRank(b) - worstRank(a));

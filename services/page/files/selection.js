@@ -2,9 +2,11 @@
 //
 // The URL is `#HOST/PORT/EVENT?FILTERS`, and every part is optional. An event is a lease, a trace or an error. The port
 // limits the lists to itself. Until the user picks an event, the newest operation is selected, and written into the URL.
+// That is not the user's choice, so it moves neither the highlight in the port table nor the target of the buttons.
 
 import { byId } from "./dom.js";
-import { getLease, getOverview, items, listItems, listLeases, portOf, requestRender, server } from "./state.js";
+import { arePortsStale, getLease, getOverview, items, listItems, listLeases, listPorts, portOf } from "./state.js";
+import { requestRender, server } from "./state.js";
 
 const FILTER_FIELDS = {
   hosts: "host-filter",
@@ -18,9 +20,16 @@ const olderPorts = new Map(); // of the leases that are only in the audit log
 
 function parseUrl() {
   const [path, query = ""] = location.hash.slice(1).split(/\?(.*)/);
-  const [named, ...targets] = path.split("/");
-  const listedPort = targets.find((target) => target.includes(":")) ?? "";
-  return { named, listedPort, eventId: targets.find((target) => target && !target.includes(":")) ?? "", query };
+  const [named, ...targets] = path.replace(/%3a/gi, ":").split("/");
+  const device = targets.find((target) => target.includes(":")) ?? "";
+  return { named, device, eventId: targets.find((target) => target && !target.includes(":")) ?? "", query };
+}
+
+// Return the port of a device, which is named as on the command line: 0000:3b:00.0, 3b:00.0 or slot:4.
+function findPort(host, device) {
+  const name = device.toLowerCase();
+  const inSlot = listPorts(host).find((port) => name === `slot:${port.slot}`);
+  return (inSlot ?? portOf(host, name) ?? portOf(host, `0000:${name}`))?.port;
 }
 
 export function urlOf(host, ...targets) {
@@ -51,22 +60,32 @@ function findLease(host, id) {
 }
 
 // Return what all sections show. Of `lease` and `error` at most one is set, and `port` is theirs.
+// `chosenPort` changes only with the user's selection. `notFound` is a message if the URL names an unknown host or device.
 export function resolveSelection() {
-  const { named, listedPort, eventId: inUrl } = parseUrl();
-  const host = selectHost(named);
+  const url = parseUrl();
+  const host = selectHost(url.named);
+  const isHostMissing = Boolean(url.named) && url.named !== host;
+  const { device, eventId: inUrl } = isHostMissing ? { device: "", eventId: "" } : url;
+  const listedPort = device && (findPort(host, device) ?? device);
   const isFollowing = !inUrl || Boolean(history.state?.isFollowing);
   const newest = listLeases(host).find((summary) => !listedPort || summary.port === listedPort);
   const eventId = (isFollowing && newest?.lease) || inUrl;
-  if (eventId !== inUrl) history.replaceState({ isFollowing }, "", urlOf(host, listedPort, eventId));
+  if (eventId !== inUrl && !isHostMissing) history.replaceState({ isFollowing }, "", urlOf(host, listedPort, eventId));
   const error = isErrorId(eventId) ? items.get(`event/${host}/${eventId}`) : undefined;
   const lease = eventId && !isErrorId(eventId) ? findLease(host, eventId) : undefined;
   const eventPort = error ? portOfRow(host, error) : (lease?.port ?? olderPorts.get(`${host}/${eventId}`));
-  const port = eventPort ?? portOf(host, listedPort)?.port ?? listedPort;
-  return { host, missing: host ? "" : named, port, listedPort, eventId, lease, error, isFollowing };
+  const port = eventPort ?? listedPort;
+  const chosenPort = isFollowing ? listedPort : port;
+  let notFound = "";
+  if (isHostMissing) notFound = `There is no host ${url.named}.${host && ` This page shows ${host}.`}`;
+  else if (device && !findPort(host, device) && !arePortsStale(host)) notFound = `${host} has no port or device ${device}.`;
+  return { host, notFound, port, chosenPort, listedPort, eventId, lease, error, isFollowing };
 }
 
-// Go to the URL of a selection. A link does that too, except if it equals the URL of the operation that is followed.
+// Go to the URL of a selection. The browser's history gets no second entry for the view that is shown.
 export function select(url) {
+  const { host, listedPort, isFollowing, notFound } = resolveSelection();
+  if (isFollowing && !notFound && url === urlOf(host, listedPort)) return;
   if (url === location.hash) history.replaceState(null, "", url);
   else location.hash = url;
   requestRender();
@@ -74,11 +93,17 @@ export function select(url) {
 
 export const getFilter = (name) => new URLSearchParams(parseUrl().query).get(name) ?? "";
 
-// Every word must occur. "slot 3" counts as one, or any text with a 3 would match.
+// Every word must occur. "slot 4" and "slot:4" count as one word, and do not match slot 41.
 export function matchesFilter(name, texts) {
   const text = texts.join(" ").toLowerCase();
-  const words = getFilter(name).toLowerCase().match(/slot\s+\d+|\S+/g) ?? [];
-  return words.every((word) => text.includes(word.replace(/\s+/, " ")));
+  const words = getFilter(name).toLowerCase().match(/slot[\s:]*\d+(?!\S)|\S+/g) ?? [];
+  return words.every((word) => {
+    const slot = word.match(/^slot[\s:]*(\d+)$/)?.[1];
+    if (slot) return new RegExp(`\\bslot ${slot}\\b`).test(text);
+    // DPC is followed by the recovery for a fatal error, but its row does not contain that word.
+    if (word === "fatal") return /(?<!non-?)fatal|dpc triggered/.test(text);
+    return text.includes(word);
+  });
 }
 
 function showFilters() {

@@ -9,7 +9,7 @@ const TIMEOUT_S = 160; // the server stops a command after 150 s
 const DISMISSED_KEY = "holdfast-simulator-dismissed";
 const BUTTONS = {
   error: ["Inject fatal error", "Inject a fatal error; the device is recovered and kept"],
-  reset: ["Reset", "Reset the device; it is kept"],
+  reset: ["Reset", "Reset the device; if it does not work then, try stronger resets"],
   hold: ["Link down, held", "Take the link down for 3 s while the port is held; the device is kept"],
   drop: ["Link down, not held", "Take the link down for 3 s without a hold; hotplug removes the device and adds it again"],
   pull: ["Pull the card", "Remove the card from its slot"],
@@ -20,6 +20,9 @@ const BUTTONS = {
 
 let isDismissed = readDismissed();
 let presses = []; // those that are running, and those that have ended since the last one began
+const defaultPorts = new Map(); // by host: the target of the buttons until the user selects one
+
+export const hasRunningButton = () => presses.some((press) => !press.result);
 
 addEventListener("reconnect", () => {
   presses = presses.filter((press) => !press.wasDisconnected);
@@ -36,6 +39,8 @@ function readDismissed() {
 
 function setDismissed(value) {
   isDismissed = value;
+  showControls(true);
+  byId(isDismissed ? "show-simulator" : "dismiss").focus();
   requestRender();
   try {
     localStorage.setItem(DISMISSED_KEY, String(value));
@@ -47,19 +52,30 @@ function setDismissed(value) {
 byId("dismiss").onclick = () => setDismissed(true);
 byId("show-simulator").onclick = () => setDismissed(false);
 
-export function renderSimulator({ host, port: selected, eventId }) {
-  const isSimulated = Boolean(getHost(host)?.simulated);
+function showControls(isSimulated) {
   byId("simulator").hidden = !isSimulated || isDismissed;
   byId("show-simulator").hidden = !isSimulated || !isDismissed;
+}
+
+// The default is the first occupied slot. It is chosen once, because cards come and go.
+function findTarget({ host, chosenPort, isFollowing }) {
+  if (chosenPort || !isFollowing) return getPort(host, chosenPort);
+  const isOccupiedSlot = (port) => port.slot !== null && port.cards.length;
+  if (!defaultPorts.get(host)) defaultPorts.set(host, listPorts(host).find(isOccupiedSlot)?.port);
+  return getPort(host, defaultPorts.get(host));
+}
+
+export function renderSimulator(selection) {
+  const { host } = selection;
+  showControls(Boolean(getHost(host)?.simulated));
   byId("with-buttons").hidden = !server.buttons.length;
   byId("without-buttons").hidden = server.buttons.length > 0;
-  const firstSlot = () => listPorts(host).find((port) => port.slot !== null && port.cards.length);
-  const port = server.buttons.length ? (selected || eventId ? getPort(host, selected) : firstSlot()) : undefined;
+  const port = server.buttons.length ? findTarget(selection) : undefined;
   const card = port?.cards.find((card) => !card.removed);
   const title = port && [`Try it: ${portName(host, port.port)}`, card?.kind].filter(Boolean).join(", ");
   setText(byId("simulator-title"), title || "Simulator");
   renderButtons(host, port, card);
-  renderResults(host, port);
+  renderResults(host);
 }
 
 function renderButtons(host, port, card) {
@@ -67,7 +83,7 @@ function renderButtons(host, port, card) {
   // During a lease the buttons keep their places, or a double click would press another one.
   const mustWait = (button) =>
     (Boolean(port.lease) && button !== "pull") ||
-    presses.some((press) => !press.result && press.button === button && press.port === port.port);
+    presses.some((press) => !press.result && press.button === button && press.host === host && press.port === port.port);
   const models = (port?.buttons ?? []).map((button) => ({
     command: { host, button, port: port.port, card: card?.function ?? port.port },
     disabled: arePortsStale(host) || mustWait(button),
@@ -79,22 +95,29 @@ function renderButtons(host, port, card) {
   if (hadFocus && !byId("buttons").contains(document.activeElement)) byId("simulator-title").focus({ preventScroll: true });
   // The focus waits at the title until the command has ended, and then returns to the same button if there is one.
   const last = presses.at(-1);
-  if (!last?.result || document.activeElement !== byId("simulator-title")) return;
+  if (!last?.result || last.port !== port?.port || document.activeElement !== byId("simulator-title")) return;
   byId("buttons").querySelector(`[name=${last.button}]:enabled`)?.focus({ preventScroll: true });
 }
 
-// A failure is shown until the port, which was unwell or busy, is in service again.
-function renderResults(host, port) {
-  const isWell = port?.health === "healthy" && !port.lease;
-  for (const press of presses) press.hasSeenCause ||= press.hasFailed && !isWell;
-  const isObsolete = (press) => press.host !== host || press.port !== port?.port || (press.hasSeenCause && isWell);
-  presses = presses.filter((press) => !press.result || !isObsolete(press));
-  const models = presses.map(({ button, result, hasFailed, startedAt }) => {
-    const seconds = Math.floor((performance.now() - startedAt) / 5000) * 5; // a screen reader reads each change
-    const progress = server.connected ? (seconds ? `running for ${seconds} s` : "running") : "no connection";
-    return { text: result ?? `${BUTTONS[button][0]}: ${progress}…`, hasFailed };
-  });
-  renderList(byId("button-result"), models, ({ text, hasFailed }) => element("p", hasFailed ? "error-text" : "", ...withCode(text)));
+// A result is shown until the next press, whichever port is selected. A failure is shown only until its port, which
+// was unwell or busy, is in service again.
+function renderResults(host) {
+  const isWell = (press) => {
+    const port = getPort(press.host, press.port);
+    return port?.health === "healthy" && !port.lease;
+  };
+  for (const press of presses) press.hasSeenCause ||= press.host === host && press.hasFailed && !isWell(press);
+  presses = presses.filter((press) => !(press.hasSeenCause && isWell(press)));
+  const models = presses.filter((press) => press.host === host).map(buildResultModel);
+  renderList(byId("button-result"), models, ({ text, output, hasFailed }) =>
+    element("div", "", element("p", hasFailed ? "error-text" : "", ...withCode(text)), output && element("pre", "", output)),
+  );
+}
+
+function buildResultModel({ host, port, button, result, output, hasFailed, startedAt }) {
+  const seconds = Math.floor((performance.now() - startedAt) / 5000) * 5; // a screen reader reads each change
+  const progress = server.connected ? (seconds ? `running for ${seconds} s` : "running") : "no connection";
+  return { text: `${BUTTONS[button][0]} at ${portName(host, port)}: ${result ?? `${progress}…`}`, output, hasFailed };
 }
 
 async function run(command) {
@@ -105,12 +128,12 @@ async function run(command) {
     const headers = { "X-Holdfast-Token": server.token, "Content-Type": "application/json" };
     const { body } = await request("/press", TIMEOUT_S, { method: "POST", body: JSON.stringify(command), headers });
     press.hasFailed = body.exit_code !== 0;
-    const parts = [body.output.at(-1), press.hasFailed && `exit code ${body.exit_code}`].filter(Boolean);
-    press.result = `$ ${body.command}: ${parts.join("; ") || "done"}`;
+    press.result = press.hasFailed ? `failed with exit code ${body.exit_code}` : "done";
+    press.output = [`$ ${body.command}`, ...body.output].join("\n");
   } catch (error) {
     press.hasFailed = true;
     press.wasDisconnected = error instanceof ConnectionError;
-    press.result = `${BUTTONS[command.button][0]}: ${error.message}`;
+    press.result = error.message;
   }
   requestRender();
 }

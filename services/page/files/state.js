@@ -38,8 +38,10 @@ export const getPort = (host, port) => items.get(`port/${host}/${port}`);
 export const getLease = (host, lease) => items.get(`story/${host}/${lease}`);
 export const listPorts = (host) => listItems("port", host).sort((a, b) => (a.port < b.port ? -1 : 1));
 export const newestFirst = (a, b) => new Date(b.at) - new Date(a.at);
+// The leases that follow one error all start at its time. Their order must not depend on when a browser received them.
+export const lastEndedFirst = (a, b) => (b?.duration_s ?? 0) - (a?.duration_s ?? 0);
 export const listLeases = (host) =>
-  listItems("story", host).sort((a, b) => new Date(b.started_at) - new Date(a.started_at));
+  listItems("story", host).sort((a, b) => new Date(b.started_at) - new Date(a.started_at) || lastEndedFirst(a, b));
 
 // The seconds until the last reading of a host is too old. This needs no message, so it holds if the server hangs.
 export const secondsUntilOverdue = (host) => (getHost(host)?.current_until ?? Infinity) - serverTime();

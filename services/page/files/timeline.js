@@ -115,22 +115,27 @@ function renderMilestones(lease) {
   );
 }
 
-// While the lease is open, the bars without an end grow.
+// While the lease is open, the bars without an end grow. The lanes are updated in place, so that text stays selected.
 function renderLanes(history, isOpen) {
-  if (!history) return byId("lanes").replaceChildren();
+  byId("axis").hidden = !history;
+  const labels = (history?.lanes ?? []).map(({ name }, index) => ({ name, label: laneLabel(name, history.port), index }));
+  renderList(byId("lanes"), labels, buildLane);
+  if (!history) return;
   const isGrowing = isOpen && !history.over;
   const elapsed_s = isGrowing ? (performance.now() - history.startedAt) / 1000 : 0;
   const length_s = Math.max(history.length_s, elapsed_s, 0.001);
-  const ticks = Array.from({ length: AXIS_STEPS + 1 }, (_, step) =>
-    element("span", "", step ? formatDuration((length_s * step) / AXIS_STEPS) : "0"),
-  );
-  const lanes = history.lanes.map((lane) => {
-    const last = lane.bars.at(-1);
-    if (!isGrowing || !last.open) return buildLane(lane, length_s, history.port);
-    const bars = lane.bars.map((bar) => (bar.open ? { ...bar, end: length_s } : bar));
-    return buildLane({ ...lane, bars, result: `${formatDuration(length_s - last.start)} so far` }, length_s, history.port);
+  const ticks = Array.from({ length: AXIS_STEPS + 1 }, (_, step) => ({ step, at_s: (length_s * step) / AXIS_STEPS }));
+  renderList(byId("axis").firstChild, ticks, ({ at_s }) => element("span", "", at_s ? formatDuration(at_s) : "0"));
+  history.lanes.forEach((lane, index) => {
+    updateLane(byId("lanes").children[index], isGrowing ? extendLane(lane, length_s) : lane, length_s);
   });
-  byId("lanes").replaceChildren(element("div", "lane axis", element("div", "track", ...ticks)), ...lanes);
+}
+
+function extendLane(lane, length_s) {
+  const last = lane.bars.at(-1);
+  if (!last.open) return lane;
+  const bars = lane.bars.map((bar) => (bar.open ? { ...bar, end: length_s } : bar));
+  return { ...lane, bars, result: `${formatDuration(length_s - last.start)} so far` };
 }
 
 function laneLabel(name, port) {
@@ -138,19 +143,18 @@ function laneLabel(name, port) {
   return capitalize(name.replace(pattern, label).replace(new RegExp(` ${port}$`), ""));
 }
 
-function buildLane({ name, bars, result }, length_s, port) {
-  const marks = bars.map(({ start, end }) => {
-    const mark = element("i", end === start ? "instant" : "");
-    mark.style.left = `${(100 * start) / length_s}%`;
-    if (end !== start) mark.style.width = `${(100 * (end - start)) / length_s}%`;
+function buildLane({ name, label }) {
+  const style = LANE_STYLES.find(([pattern]) => pattern.test(name))?.[1] ?? "";
+  return element("div", `lane ${style}`, element("span", "label", label), element("div", "track"), element("span", "result"));
+}
+
+function updateLane(node, { bars, result }, length_s) {
+  const marks = bars.map(({ start, end }) => ({ left: start / length_s, width: (end - start) / length_s }));
+  renderList(node.querySelector(".track"), marks, ({ left, width }) => {
+    const mark = element("i", width ? "" : "instant");
+    mark.style.left = `${100 * left}%`;
+    if (width) mark.style.width = `${100 * width}%`;
     return mark;
   });
-  const style = LANE_STYLES.find(([pattern]) => pattern.test(name))?.[1] ?? "";
-  return element(
-    "div",
-    `lane ${style}`,
-    element("span", "label", laneLabel(name, port)),
-    element("div", "track", ...marks),
-    element("span", "result", result.replace(/(\d m?s|not ended) (?!so far)/g, "$1, ")),
-  );
+  setText(node.querySelector(".result"), result.replace(/(\d m?s|not ended) (?!so far)/g, "$1, "));
 }

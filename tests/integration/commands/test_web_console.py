@@ -16,10 +16,12 @@ from tests.integration.commands.web_console import (
     MARKUP,
     STORM_RECOVERIES,
     count_of,
+    is_uncovered,
     port,
     port_row,
     start_console,
     text_of,
+    texts_of,
 )
 from tests.simulated import on_processes
 from tests.simulation.escalation.rig import SEATS
@@ -143,7 +145,7 @@ async def test_host_without_services_is_not_healthy_and_has_no_buttons(console):
     ("labels", "expected", "operation"),
     [
         (["Inject fatal error"], [EventType.RECOVERY_CLOSED], "recovery"),
-        (["Reset"], [EventType.RECOVERY_CLOSED], "Requested reset"),
+        (["Reset"], [EventType.RECOVERY_CLOSED], "Escalation"),
         (["Link down, held"], [EventType.LEASE_MASKED, EventType.RECOVERY_CLOSED], "Hold"),
         (["Link down, not held"], [EventType.DEVICE_REMOVED, EventType.DEVICE_ADDED], "Slot operation"),
         (["Pull the card", "Insert the card"], [EventType.DEVICE_REMOVED, EventType.DEVICE_ADDED], "Slot operation"),
@@ -176,6 +178,9 @@ async def test_quarantine_fails_the_host_until_its_button_releases_it(console):
     await console.press("Release quarantine")
     await console.wait_status(4, "Healthy")
     assert not (await console.bench.leases()).quarantines
+    await console.tab.wait_until(f"{text_of('#event-rows')}.includes('Release from quarantine')")
+    rows = await console.tab.evaluate(texts_of(".event"))
+    assert ["Error" in row for row in rows if "Release from quarantine" in row] == [False], rows
 
 
 async def test_simulator_controls_stay_dismissed_until_shown_again(console):
@@ -278,6 +283,17 @@ async def test_oversized_log_gets_a_message(console):
     await console.tab.wait_until(f"{text_of('#upload-error')}.includes('64 MiB')")
 
 
+async def test_empty_file_is_refused_by_its_name(console):
+    await console.open()
+    await console.wait_banner("healthy")
+    await console.tab.evaluate(
+        "{ const dropped = new DataTransfer(); dropped.items.add(new File([], 'kern.log'));"
+        "document.dispatchEvent(new DragEvent('drop', { dataTransfer: dropped })); }"
+    )
+    message = await console.tab.wait_until(text_of("#upload-error"))
+    assert all(part in message for part in ("kern.log", "empty")), message
+
+
 async def test_problem_comes_first_among_300_ports(tab, tmp_path):
     async with start_console(make_bench_topology(300), tmp_path, tab) as console:
         await console.open("")
@@ -290,6 +306,8 @@ async def test_problem_comes_first_among_300_ports(tab, tmp_path):
         await console.check_layouts("300-ports")
         await console.bench.unhang_driver(function)
         await console.wait_banner("healthy")
+        await console.open(f"lab/{last}")
+        await tab.wait_until(is_uncovered(".port.selected a"))
 
 
 async def test_hung_switch_is_one_problem_with_a_command_that_cures_it(tab, tmp_path):

@@ -143,7 +143,7 @@ async def test_deep_links(fleet, console):
     await console.wait_banner("unknown", "is not connected to the hub")  # although its last summary is healthy
     await console.check_layouts("disconnected-host")
     await console.open("nowhere/")
-    await console.tab.wait_until(f"{text_of('#missing-host')}.includes('nowhere') && {count_of('.host')} === 500")
+    await console.tab.wait_until(f"{text_of('#not-found')}.includes('nowhere') && {count_of('.host')} === 500")
 
 
 @pytest.mark.campaign

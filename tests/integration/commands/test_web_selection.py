@@ -9,7 +9,7 @@ import pytest_asyncio
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.protocol.events import EventType
 from tests.browser import chromium, needs_chromium
-from tests.integration.commands.web_console import count_of, port_row, start_console, text_of, texts_of
+from tests.integration.commands.web_console import count_of, is_uncovered, port_row, start_console, text_of, texts_of
 from tests.simulated import on_processes
 
 pytestmark = [on_processes("module"), needs_chromium]
@@ -18,7 +18,8 @@ TOPOLOGY = (DATA_DIRECTORY / "lab.toml").read_text()
 SLOT_1, SLOT_2, SLOT_3, SLOT_4 = (f"0000:02:0{number}.0" for number in range(4))
 SLOT_41, SLOT_42, ABOVE_SWITCH, ON_BOARD = "0000:00:02.0", "0000:00:03.0", "0000:00:01.0", "0000:00:1c.0"
 BUTTONS = texts_of("#buttons button:enabled")
-RESULT = text_of("#button-result")
+RESULT, OUTPUT = text_of("#button-result"), text_of("#button-result pre")
+TARGET = text_of("#simulator-title")
 TIMELINE_IN_VIEW = (
     "(({top}) => top > 0 && top < innerHeight)(document.querySelector('#timeline-title').getBoundingClientRect())"
 )
@@ -81,6 +82,132 @@ async def test_an_old_event_stays_with_the_card_that_it_was_about(console):
     assert await console.tab.evaluate(f"{port_row(SLOT_42)}.querySelector('[data-label=Fatal]').textContent") == "0"
 
 
+async def test_only_the_user_changes_the_target_of_the_buttons(console):
+    target = await console.tab.wait_until(f"{count_of('#buttons button')} && {TARGET}")
+    await recover(console, "05:00.0")
+    await console.tab.wait_until(f"{text_of('#timeline-title')}.includes('Slot 3')")
+    assert await console.tab.evaluate(f"[{TARGET}, {count_of('.port.selected')}]") == [target, 0]
+    await console.click(event_link("Slot 3"))
+    await console.tab.wait_until(f"{TARGET}.includes('Slot 3')")
+    await recover(console, "04:00.0")
+    await console.tab.wait_until(f"{count_of('.event')} === 2")
+    assert "Slot 3" in await console.tab.evaluate(TARGET)
+
+
+async def test_the_error_of_a_quick_swap_stays_with_the_old_card(console):
+    await select_port(console, SLOT_42)
+    await console.bench.inject("swap", SLOT_42, card={"0": {"vendor": 0x15B3, "class": 0x020000}})
+    await console.tab.wait_until(f"{text_of('.event')}?.includes('Device added') && {count_of('#findings small')}")
+    added, *earlier = await console.tab.evaluate(texts_of(".event"))
+    assert [text in added for text in ("Ethernet NIC", "Info", "SDES")] == [True, True, False]
+    assert all("accelerator" in text for text in (*earlier, *await console.tab.evaluate(texts_of("#findings small"))))
+
+
+async def test_a_result_names_its_port_and_outlasts_the_selection(console):
+    await select_port(console, SLOT_2)
+    await console.press("Link down, held")
+    await select_port(console, SLOT_41)
+    await console.tab.wait_until(f"{RESULT}.startsWith('Link down, held at Slot 2: running')")
+    await console.tab.wait_until(f"{RESULT}.startsWith('Link down, held at Slot 2: done')")
+    await select_port(console, SLOT_3)
+    assert f"holdfast hold {SLOT_2}" in await console.tab.evaluate(OUTPUT)
+
+
+async def test_reset_cures_a_hung_card_and_shows_each_step(console):
+    await console.bench.inject("hang", "03:00.0", reason="all_ones")
+    await select_port(console, SLOT_1)
+    await console.press("Reset")
+    command, *lines = (await console.tab.wait_until(OUTPUT)).splitlines()
+    assert "--escalate" in command
+    assert any("bus reset" in line for line in lines[:-1]), lines
+    assert "Reset at Slot 1: done" in await console.tab.evaluate(RESULT)
+    await console.wait_status(SLOT_1, "Healthy")
+
+
+async def test_a_link_may_name_a_device_as_the_command_line_does(console):
+    await recover(console, "3b:00.0")
+    await recover(console, "04:00.0")
+    for device in ("0000:3b:00.0", "3B:00.1", "00:02.0", "0000%3A00%3A02.0", "slot:41"):
+        await console.open(f"lab/{device}")
+        await console.tab.wait_until(f"{text_of('.port.selected b')} === 'Slot 41' && {count_of('.event')} === 1")
+        await console.tab.wait_until(f"{is_uncovered('.port.selected a')} && {TARGET}.includes('Slot 41')")
+
+
+async def test_a_link_to_an_unknown_host_or_device_gets_a_message(console):
+    await recover(console, "04:00.0")
+    messages = {"lab/99:00.0": "lab has no port or device 99:00.0.", f"other/{SLOT_3}": "There is no host other."}
+    for fragment, message in messages.items():
+        await console.open(fragment)
+        await wait_until_settled(console)
+        await console.tab.wait_until(f"{text_of('#not-found')}.startsWith('{message}')")
+        assert not await console.tab.evaluate(count_of(".port.selected"))
+    await select_port(console, SLOT_1)
+    assert not await console.tab.evaluate(text_of("#not-found"))
+
+
+async def test_the_selected_and_the_focused_event_are_in_view(console):
+    leases = [await recover(console, "04:00.0") for _ in range(12)]
+    await console.open(f"lab/{leases[0]}")
+    await console.tab.wait_until(f"{count_of('#lanes .lane')} && {TIMELINE_IN_VIEW}")
+    await console.tab.evaluate("document.querySelector('#events').scrollIntoView()")
+    assert await console.tab.evaluate(is_uncovered(".event.selected a"))
+    for number in range(12, 0, -1):
+        await console.tab.evaluate(f"document.querySelector('.event:nth-child({number}) a').focus()")
+        assert await console.tab.evaluate(is_uncovered(":focus")), number
+
+
+async def test_the_same_selection_keeps_the_history_and_the_selected_text(console):
+    tab = console.tab
+    await recover(console, "04:00.0")
+    await select_port(console, SLOT_2)
+    await tab.wait_until(count_of(".lane.mask"))
+    await wait_until_settled(console)
+    await tab.evaluate("getSelection().selectAllChildren(document.querySelector('.lane.mask .label'))")
+    entries = await tab.evaluate("navigation.entries().length")
+    await select_port(console, SLOT_2)
+    await wait_until_settled(console)
+    assert await tab.evaluate("String(getSelection())") == "Hotplug masked"
+    await console.press("Inject fatal error")
+    await tab.wait_until(OUTPUT)
+    assert await tab.evaluate("navigation.entries().length") == entries
+
+
+async def test_a_control_that_hides_itself_passes_the_focus_on(console):
+    await select_port(console, SLOT_2)
+    for control, successor in (
+        ("dismiss", "show-simulator"),
+        ("show-simulator", "dismiss"),
+        ("all-ports", "events-title"),
+    ):
+        await console.click(f"document.getElementById('{control}')")
+        await console.tab.wait_until(f"!document.getElementById('{control}').checkVisibility()")
+        assert await console.tab.evaluate("document.activeElement.id") == successor
+
+
+async def test_the_device_column_is_readable_at_every_width(console):
+    try:
+        for width in (870, 960, 1000, 1100):
+            await console.tab.set_viewport(width)
+            assert await console.tab.evaluate("document.querySelector('.devices:not(:empty)').offsetWidth") >= 200
+            assert await console.tab.evaluate("document.documentElement.scrollWidth") <= width
+    finally:
+        await console.tab.set_viewport(1280, height=700)
+
+
+async def test_a_filter_matches_a_whole_slot_number_and_every_fatal_error(console):
+    for text, name in {"slot 4": "Slot 4", "slot:41": "Slot 41", "slot42": "Slot 42"}.items():
+        await console.enter("#port-filter", text)
+        await console.tab.wait_until(f"{texts_of('.port b')}.join() === '{name}'")
+    await recover(console, "04:00.0")
+    await recover(console, "5e:00.0")
+    await console.bench.inject("error", "3b:00.0", names=["UnsupReq"], severity="nonfatal")
+    await console.tab.wait_until(f"{count_of('.event')} === 3")
+    await console.enter("#event-filter", "fatal")
+    await console.tab.wait_until(f"{count_of('.event')} === 2")
+    errors = await console.tab.evaluate(texts_of(".event .error"))
+    assert [error.partition(":")[0] for error in errors] == ["Fatal", "DPC triggered"]
+
+
 async def test_every_button_that_is_offered_works(console):
     await console.bench.stack.run_command("power", "off", SLOT_1, "--yes")
     expected = {
@@ -96,7 +223,7 @@ async def test_every_button_that_is_offered_works(console):
                 f"{BUTTONS}.slice(0, {len(labels) + (port != SLOT_1)}).join() === '{','.join(labels)}'"
             )
             await console.press(label)
-            await console.tab.wait_until(f"{RESULT}.startsWith('$')")
+            await console.tab.wait_until(f"{OUTPUT} && {RESULT}.startsWith('{label}')")
             assert "exit code" not in await console.tab.evaluate(RESULT)
             assert await console.tab.evaluate("document.querySelector('#simulator').contains(document.activeElement)")
         await console.wait_status(port, "Healthy")
@@ -120,7 +247,7 @@ async def test_an_error_without_an_operation_can_be_selected(console):
     await console.bench.inject("error", "04:00.0", names=["BadTLP"])
     await select_port(console, SLOT_2)
     await console.click(event_link("BadTLP"))
-    shown = f"{text_of('#timeline-title')} === 'Correctable: BadTLP at Slot 2' && !{count_of('.lane')}"
+    shown = f"{text_of('#timeline-title')} === 'Correctable: BadTLP at Slot 2' && !{count_of('#lanes .lane')}"
     await console.tab.wait_until(shown)
     await console.open(await console.tab.evaluate("location.hash.slice(1)"))
     await console.tab.wait_until(f"{shown} && {TIMELINE_IN_VIEW}")
@@ -187,18 +314,22 @@ async def press_and_check_target(console, rng):
     ports = await tab.evaluate("import('/state.js').then((state) => state.listPorts('lab'))")
     (port,) = [row for row in ports if name in {f"Slot {row['slot']}", f"Port {row['port']}"}]
     await console.press(rng.choice(labels))
-    result = await tab.wait_until(f"{RESULT}.startsWith('$') && {RESULT}")
+    await tab.evaluate("new Promise(requestAnimationFrame)")  # until then, the previous result is shown
+    output = await tab.wait_until(OUTPUT)
     addresses = {port["port"], *(card["function"] for card in port["cards"])}
-    assert addresses & {*result.partition(": ")[0].split()}, result
-    assert "exit code" not in result
+    assert addresses & {*output.splitlines()[0].split()}, output
+    assert f" at {name}: done" in await tab.evaluate(RESULT)
 
 
 async def wait_until_settled(console):
     """Return the view once the host is idle, and the page has not changed for a second."""
     while True:
+        mark = console.bench.mark()
         before = await console.tab.evaluate(VIEW)
         await console.tab.evaluate("new Promise((done) => setTimeout(done, 1000))")
-        if not (await console.bench.leases()).leases and before == await console.tab.evaluate(VIEW):
+        # After a pull, the host has no lease for a moment between the recovery and the removal.
+        is_idle = not (await console.bench.leases()).leases and console.bench.mark() == mark
+        if is_idle and before == await console.tab.evaluate(VIEW):
             return before
 
 
@@ -223,7 +354,12 @@ async def test_random_clicks_act_on_the_shown_card_and_survive_a_reload(console,
         title = await tab.evaluate(text_of("#simulator-title"))
         assert all(f"{title},".startswith(f"Try it: {name},") for name in selected)
         if rng.random() < 0.4:
-            await console.open(await tab.evaluate("location.hash.slice(1)"))
+            if await tab.evaluate("history.state?.isFollowing"):  # as a link, this URL would select the operation
+                await tab.evaluate("window.isOld = true")
+                await tab.call("Page.reload")
+                await tab.wait_until("!window.isOld && document.readyState === 'complete'")
+            else:
+                await console.open(await tab.evaluate("location.hash.slice(1)"))
             await console.tab.wait_until("!document.body.classList.contains('loading')")
             assert json.loads(await wait_until_settled(console)) == json.loads(view)
     assert not tab.problems

@@ -32,6 +32,15 @@ def texts_of(selector):
     return f"[...document.querySelectorAll('{selector}')].map((item) => item.textContent)"
 
 
+def is_uncovered(selector):
+    """Return an expression for whether an element is scrolled into view, with no header on top of it."""
+    return (
+        "((item) => { const box = item?.getBoundingClientRect();"
+        "return box && item.contains(document.elementFromPoint(box.x + 5, box.y + box.height / 2)); })"
+        f"(document.querySelector('{selector}'))"
+    )
+
+
 class Console:
     """A stack, and a browser tab that shows its web UI."""
 

@@ -25,6 +25,7 @@ SEEDS_BY_PORT = {
     "errors in a row": 958,
     "slow link that bounces in a reset": 9110370,
     "presence that returns after pciehp": 9212462,
+    "presence that returns in the next containment": 41000092,
     "events in two slots while hotplug stops": 9500124,
 }
 

@@ -34,6 +34,12 @@ def test_presence_that_returns_with_the_link_is_none():
     assert not play((HELD_AND_ABSENT, 3), (RELEASED, 1 / 16), (HELD, 3), (RELEASED, 1)).is_final
 
 
+def test_presence_that_returns_after_the_link_and_in_the_next_containment_is_none():
+    late = (HELD_AND_ABSENT, 1), (RELEASED, 1 / 16), (HELD_AND_ABSENT, 1), (HELD, 1)
+    assert not play(*late).is_final
+    assert play(*late, (RELEASED, 1), (HELD_AND_ABSENT, 1), (HELD, 1)).row.name == "K24"
+
+
 def test_a_stall_of_the_observer_gives_a_drive_that_could_be_another_no_more_time():
     history = play((HELD_AND_ABSENT, 0.25)).after(HELD_AND_ABSENT, 4.5)
     assert (history.row.name, history.is_final) == ("K25", True)

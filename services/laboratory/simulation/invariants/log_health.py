@@ -6,6 +6,7 @@ import msgspec
 
 from holdfast.services.laboratory.simulation.kernel.host_kernel import SimulatedHostKernel
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.laboratory.simulation.kernel.messages import describe_enumeration
 from holdfast.shared.client import HostReading
 from holdfast.shared.diagnosis import classify_line, list_losses
 from holdfast.shared.health import Health, health_rank
@@ -39,7 +40,9 @@ class LogComparison:
     def _describe_boot(self) -> Iterator[str]:
         yield "Linux version 6.1.0"
         for function in self._topology:
-            yield f"pci {function.address}: [8086:0001] type 00 class {function.identity.class_code:#08x}"
+            identity = function.identity
+            found = describe_enumeration(identity.vendor, identity.device, identity.class_code)
+            yield f"pci {function.address}: {found}"
             if function.kind.is_bridge:
                 buses = f"{function.secondary_bus:02x}-{function.subordinate_bus:02x}"
                 yield f"pci {function.address}: PCI bridge to [bus {buses}]"

@@ -14,12 +14,14 @@ from holdfast.services.machine.board.firmware import configure_new_functions, li
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.functions.hang import Cure
 from holdfast.services.machine.machine import Machine
+from holdfast.shared.handover.verdict import LINK_RECOVERY_S
 from holdfast.shared.health.device_state import DeviceFacts, ExportedState
 from holdfast.shared.pcie import NO_DEVICE, Address, Fence, check_incarnation, timing
 from holdfast.shared.pcie import registers as reg
 
-from .messages import KernelMessages
+from .messages import KernelMessages, describe_enumeration
 
+_STORAGE_CLASS: Final = 0x01
 _POLL_INTERVAL_S: Final = 0.02
 _BUS_RESET_DURATION_S: Final = 0.002
 _SAVED_BRIDGE_REGISTERS: Final = (
@@ -56,9 +58,16 @@ class KernelPciDevice:
     was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
     was_recovered: bool = False  # a recovery by the kernel has reset it, or tried to
     recovery_failed: bool = False
+    contained_at: float = inf  # of a port above drives in bays: the start of its last containment
+    released_at: float = inf  # and its end
     was_unbound_dead: bool = False  # its driver had given up when it was last unbound
     has_failed_restart: bool = False  # at any time
     link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
+
+    @property
+    def is_storage(self) -> bool:
+        """Whether it is a drive or a storage controller."""
+        return self.class_code >> 16 == _STORAGE_CLASS
 
     @property
     def has_missed_reset(self) -> bool:
@@ -362,7 +371,8 @@ class KernelDeviceList:
                 new = KernelPciDevice(function, hot_added=True, inode=inode, resources=self.list_resources(function))
                 added.append(self.by_address.setdefault(address, new))
                 self.on_added(added[-1])
-                self.messages.log(address, "[8086:0001] type 00 class 0x020000", None)
+                found = describe_enumeration(function.spec.vendor, function.spec.device, new.class_code)
+                self.messages.log(address, found, None)
                 self.messages.send_uevent("add", address)
             if (device := self.by_address.get(address)) is not None and device.function.spec.is_bridge:
                 if device.function.spec.is_port and not self.is_link_active(address):
@@ -379,6 +389,16 @@ class KernelDeviceList:
             self._bar_sizes |= {item.address: item.spec.bars for item in new}
             self._saved_config |= {item.address: read_saved_config(item) for item in new}
 
+    def has_drive_in_bay(self, port: Address) -> bool:
+        """Return whether a drive is in a hotplug slot of a switch below a port."""
+        bays = (device for device in self.devices_below(port) if device.function.spec.slot is not None)
+        return any(device.is_storage for bay in bays for device in self.devices_below(bay.address))
+
+    def record_containment(self, port: KernelPciDevice) -> None:
+        """Record when a port above drives in bays was contained."""
+        port.contained_at = asyncio.get_running_loop().time() if self.has_drive_in_bay(port.address) else inf
+        port.released_at = inf
+
     async def remove_device(self, top: KernelPciDevice, *, by_holdfast: bool) -> None:
         """Remove a device and all below it, children first. Each waits for its driver's running callback."""
         if not self.is_registered(top):
@@ -387,8 +407,11 @@ class KernelDeviceList:
         if by_holdfast and not (top.was_disturbed or top.recovery_failed or top.removing):
             self.on_action("a removal", top, None)
         now = asyncio.get_running_loop().time()
+        # Nothing shows a swap in a bay, so its switch gets only the time that pciehp gives it (row K25).
+        above = (port for port in self.path_to_root(top) if port is not top)
+        may_hide_swap = any(min(now, port.released_at) - port.contained_at >= LINK_RECOVERY_S for port in above)
         for device in devices:
-            if not (device.removing or device.was_disturbed or device.recovery_failed):
+            if not (device.removing or device.was_disturbed or device.recovery_failed or may_hide_swap):
                 path = tuple(self.path_to_root(device))
                 self.needless_removals.append(NeedlessRemoval(now, device, by_holdfast, path))
             elif not device.removing:

@@ -144,3 +144,8 @@ class KernelMessages:
         self.uevents.append(uevent)
         for queue in self._uevent_queues:
             queue.put_nowait(uevent)
+
+
+def describe_enumeration(vendor: int, device: int, class_code: int) -> str:
+    """Return the message of pci_setup_device(), from which the diagnosis tells whether a card is back."""
+    return f"[{vendor:04x}:{device:04x}] type 00 class {class_code:#08x}"

@@ -51,6 +51,7 @@ class ErrorRecoveryModel:
 
     async def handle_dpc(self, port: KernelPciDevice) -> None:
         """Recover a contained port in its DPC thread (dpc_handler)."""
+        self._devices.record_containment(port)
         self.handlers_by_port[port.address] += 1
         async with self._thread_locks["dpc", port.address]:
             await self._recover_containment(port)
@@ -58,6 +59,7 @@ class ErrorRecoveryModel:
 
     async def handle_edr(self, port: KernelPciDevice) -> None:
         """Recover a contained port in the ACPI notification kworker (edr_handle_event)."""
+        self._devices.record_containment(port)
         self._devices.write_register(port.address, reg.DPC_STATUS, reg.DpcStatus.INTERRUPT)
         await asyncio.sleep(_EDR_NOTIFICATION_DELAY_S)
         self.kworker_count += 1
@@ -166,6 +168,7 @@ class ErrorRecoveryModel:
             device.was_recovered = True
         if contained:
             devices.write_register(port, reg.DPC_STATUS, reg.DpcStatus.TRIGGER)
+            bridge.released_at = min(bridge.released_at, asyncio.get_running_loop().time())
         else:
             await devices.reset_secondary_bus(port)
         below = devices.devices_below(port)

@@ -5,7 +5,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeVar, cast
+from typing import TypeVar, cast
 
 import msgspec
 
@@ -24,7 +24,6 @@ from holdfast.shared.pcie import registers as reg
 from .devices import KernelDeviceList, KernelPciDevice
 from .pciehp import PciehpModel
 
-_STORAGE_CLASS: Final = 0x01
 T = TypeVar("T")
 
 
@@ -179,12 +178,10 @@ class SimulatedSysfsSlot(SysfsSlot):
         return any(device.driver == "nvme" for device in self._devices.devices_below(self.address))
 
     def locate_drives(self) -> DrivePlace:
-        below = self._devices.devices_below(self.address)
-        drives = {device.address for device in below if device.class_code >> 16 == _STORAGE_CLASS}
-        bays = (self._devices.devices_below(device.address) for device in below if device.address in self._slots)
-        if any(device.address in drives for bay in bays for device in bay):
+        if self._devices.has_drive_in_bay(self.address):
             return DrivePlace.IN_BAYS
-        return DrivePlace.ON_CARD if drives else DrivePlace.NONE
+        has_drive = any(device.is_storage for device in self._devices.devices_below(self.address))
+        return DrivePlace.ON_CARD if has_drive else DrivePlace.NONE
 
     def list_devices(self) -> list[KernelPciDevice]:
         """Return the kernel's devices for the card."""

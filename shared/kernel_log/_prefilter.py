@@ -8,10 +8,8 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from pydantic_core import CoreSchema, SchemaValidator, core_schema
-
-# A regular expression, or several that must all match. Of those, the last one should match the fewest lines.
-Clue: TypeAlias = str | tuple[str, ...]
+# A regular expression, or two that must both match. The first of those should be the faster, and the second the rarer.
+Clue: TypeAlias = str | tuple[str, str]
 
 # The two libraries disagree on letters, digits and spaces outside printable ASCII, so such lines always pass.
 _UNPRINTABLE_PATTERN: Final = r"[^\t -~]"
@@ -28,17 +26,31 @@ _ASCII_CLASS_BY_ESCAPE: Final = {  # Unicode classes are slow to compile and to 
 def compile_clues(clues: Iterable[Clue]) -> Callable[[str], bool]:
     """Return a test of whether a line may match a clue. It may pass too many, but passes all that `re` would."""
     clues = list(clues)
-    single_patterns = [clue for clue in clues if isinstance(clue, str)]
-    choices = [_build_search("|".join(f"(?:{pattern})" for pattern in [_UNPRINTABLE_PATTERN, *single_patterns]))]
-    choices += [core_schema.chain_schema(list(map(_build_search, clue))) for clue in clues if not isinstance(clue, str)]
-    matches = SchemaValidator(
-        core_schema.union_schema([*choices], mode="left_to_right", auto_collapse=True)
-    ).isinstance_python
-    return lambda line: matches(line) or not line.isascii()  # the library rejects lone surrogates
+    search = _compile(_join([_UNPRINTABLE_PATTERN, *(clue for clue in clues if isinstance(clue, str))]))
+    pairs = [(_compile(clue[0]), _compile(clue[1])) for clue in clues if not isinstance(clue, str)]
+
+    def may_match(line: str) -> bool:
+        if search(line) or not line.isascii():  # the library rejects lone surrogates
+            return True
+        for first, second in pairs:  # noqa: SIM110 - a generator would cost as much as a search
+            if first(line) and second(line):
+                return True
+        return False
+
+    return may_match
 
 
-def _build_search(pattern: str) -> CoreSchema:
-    return core_schema.str_schema(pattern=_TOKEN_REGEX.sub(_translate_token, pattern))
+def _join(patterns: Iterable[str]) -> str:
+    """Return the shortest alternation, because pydantic-core copies it into the error of each search that fails."""
+    # A leading flag would otherwise apply to the later patterns too.
+    return "|".join(f"(?:{pattern})" if pattern.startswith("(?") else pattern for pattern in dict.fromkeys(patterns))
+
+
+def _compile(pattern: str) -> Callable[[str], bool]:
+    from pydantic_core import SchemaValidator, core_schema  # noqa: PLC0415 - an idle coordinator saves its memory
+
+    schema = core_schema.str_schema(pattern=_TOKEN_REGEX.sub(_translate_token, pattern))
+    return SchemaValidator(schema).isinstance_python
 
 
 def _translate_token(match: re.Match[str]) -> str:

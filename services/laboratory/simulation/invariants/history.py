@@ -149,6 +149,8 @@ def check_p6_no_overlapping_recoveries(history: Iterable[Event], topology: Topol
     removed = {removal.function for event in history if (removal := event.read(events.DeviceRemoved)) is not None}
     refusals = ((event.port, event.read(events.LeaseRefused)) for event in history)
     removed |= {port for port, refusal in refusals if refusal is not None and refusal.reason == "unknown_port"}
+    results = ((event.port, event.read(events.RecoveryClosed)) for event in history)  # if NATS has lost the registry
+    removed |= {port for port, result in results if result and {*result.verdicts.values()} == {"removed"}}
     live: dict[str, Address] = {}
     for event in history:
         lease = event.lease or ""

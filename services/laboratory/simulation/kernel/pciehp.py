@@ -168,6 +168,9 @@ class PciehpModel:
         devices = self._devices
         self._is_enabled = False
         if not self.is_powered:
+            # A card that is pulled between its enumeration and the first probe of this driver stays listed.
+            for device in devices.devices_below(self._address):
+                device.link_change_ignored_by_pciehp |= not self.was_unbound
             return
         for device in reversed(devices.devices_below(self._address)):
             await devices.remove_device(device, by_holdfast=by_holdfast)

@@ -42,6 +42,10 @@ def _identify_result(event: Event) -> Hashable | None:
 def check_one_result_each(history: Sequence[Event]) -> Iterator[str]:
     """Yield each operation of the coordinator that has started, and has no result or several. For a finished run."""
     results = Counter(event.lease for event in history if event.what is EventType.RECOVERY_CLOSED)
+    # A fabric that loses power may forget a lease that it has just granted. The lease that continues it has the result.
+    known = {event.lease for event in history if event.service == "fabric"}
+    continued = (progress.continues for event in history if (progress := event.read(events.RecoveryProgress)))
+    results.update({lease for lease in continued if lease not in known and lease not in results})
     for event in history:
         if event.what is EventType.RECOVERY_STARTED and event.service != "kernel" and results[event.lease] != 1:
             yield f"P13: {event.lease} ({event.cause}) has started, and has {results[event.lease]} results"

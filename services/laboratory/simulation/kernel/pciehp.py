@@ -76,9 +76,9 @@ class PciehpModel:
             return
         await self.wait_until_idle()
         if self.is_bound and on != self._is_enabled:
-            self.is_busy = True
+            self.is_busy = self._is_switching = True
             await (self._enable_slot() if on else self._disable_slot(by_holdfast=True))
-            self.is_busy = False
+            self.is_busy = self._is_switching = False
             if self._has_pending_event:
                 await self._run_thread()
 

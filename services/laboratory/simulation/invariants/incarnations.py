@@ -52,7 +52,10 @@ class IncarnationMonitor:
 
     def check_action(self, action: str, device: KernelPciDevice, lease_id: str | None = None) -> None:
         """Record a violation if the lease of the action, or else one above the device, was decided for another one."""
-        path = {above.address for above in self._devices.path_to_root(device)}
+        bridges = self._devices.path_to_root(device)
+        if action == "a removal" and any(above.was_disturbed for above in bridges):
+            return  # a switch that was pulled takes everything below it along
+        path = {above.address for above in bridges}
         covering = [lease.id for lease in self._list_leases() if lease.port in path and lease.role is not Role.KERNEL]
         for lease in [lease_id] if lease_id in self._decided else covering:
             if device not in self._decided.get(lease or "", {device}):

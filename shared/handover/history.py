@@ -206,7 +206,7 @@ class CardHistory(NamedTuple):
             grace_s=grace_s,
             outage=outage,
             absence=absence,
-            hold=_Hold(is_presence_late=hold.is_presence_late) if verdict is CardVerdict.KEEP else hold,
+            hold=_Hold() if verdict is CardVerdict.KEEP else hold,
             recovering_at=recovering_at,
             unready_s=0.0 if verdict is CardVerdict.KEEP else self._extend_unready_s(reading, gap_s),
         )

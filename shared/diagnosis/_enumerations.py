@@ -14,7 +14,7 @@ _BASE_CLASS_BY_DRIVER: Final = {"nvme": "01", "nvidia": "03"}
 
 
 class Enumerated(Enum):
-    """What the kernel has found at the address of a function."""
+    """The result of comparing an enumerated device with the one that was lost at its address."""
 
     SAME = auto()  # or its replacement
     OTHER = auto()

@@ -104,7 +104,8 @@ async def history(
     limit that would delete a stored event.
     """
     if keep_days is not None or keep_mb is not None:
-        if any((port, lease, since, until, limit, failed)):
+        has_filter = failed or any(option is not None for option in (port, lease, since, until, limit))
+        if has_filter:
             raise UsageError("--keep-days and --keep-mb apply to the whole history, and cannot be given with a filter")
         _print_limits(*await change_limits(session.bus, keep_days, keep_mb), as_json=as_json)
         return

@@ -222,8 +222,13 @@ async def test_every_button_that_is_offered_works(console):
             await console.tab.wait_until(
                 f"{BUTTONS}.slice(0, {len(labels) + (port != SLOT_1)}).join() === '{','.join(labels)}'"
             )
+            since = console.bench.mark()
             await console.press(label)
             await console.tab.wait_until(f"{OUTPUT} && {RESULT}.startsWith('{label}')")
+            if (
+                label == "Inject fatal error"
+            ):  # the command ends before the recovery, and the page may not show that yet
+                await console.bench.wait_event(EventType.RECOVERY_CLOSED, port, since=since)
             assert "exit code" not in await console.tab.evaluate(RESULT)
             assert await console.tab.evaluate("document.querySelector('#simulator').contains(document.activeElement)")
         await console.wait_status(port, "Healthy")

@@ -59,6 +59,7 @@ _FIELDS_KEPT_WHEN_WIDENED: Final = (
     "last_sequence",
     "firmware_owned",
     "used_overrides",
+    "trace_id",
 )
 
 

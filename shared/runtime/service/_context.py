@@ -82,11 +82,12 @@ class ServiceContext:
             self.log.warning("not ready", why=why)
         self.not_ready_reason = why
 
-    async def put_if_owner(self, key: str, record: Message, event: Event | None = None) -> None:
+    async def put_if_owner(self, key: str, record: Message, event: Event | None = None, dedup_id: str = "") -> None:
         """Write a record if this instance still owns the host, then publish the event that belongs to it.
 
         The event is also stored in the record's note, so that a successor can publish it if this process dies in
-        between. Raises WrongRevision if another instance owns the host.
+        between. Raises WrongRevision if another instance owns the host. `dedup_id`: for an event that another service
+        may publish too.
         """
         if self.ownership is None:
             raise WrongRevision(f"{key}: {self.service} does not own this host")
@@ -94,7 +95,7 @@ class ServiceContext:
             self._unconfirmed_events.clear()
         unconfirmed = self._unconfirmed_events.get(key, ())
         if event is not None:
-            unconfirmed = (*unconfirmed, _AttachedEvent(random_id(_DEDUP_ID_BYTES), encode(event)))
+            unconfirmed = (*unconfirmed, _AttachedEvent(dedup_id or random_id(_DEDUP_ID_BYTES), encode(event)))
 
         def on_stored() -> None:
             if event is not None:

@@ -105,4 +105,6 @@ def _select_reported(observation: HostObservation) -> list[AuditFinding]:
 def _list_present_functions(observation: HostObservation) -> list[Address]:
     """Leave out removed functions: one still responds in a slot that is off, but has no power controller."""
     unregistered = observation.functions.keys() - observation.devices.keys() - {*observation.unanswered}
+    off = [port.function for port in observation.ports if port.is_switched_off]
+    unregistered = {address for address in unregistered if not any(port.routes_to(address) for port in off)}
     return sorted(unregistered | {address for address, device in observation.devices.items() if device.present})

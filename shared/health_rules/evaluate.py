@@ -65,6 +65,7 @@ class Evaluation(msgspec.Struct, frozen=True):
     explained: tuple[ExplainedFinding, ...] = ()
     recoveries: tuple[AuditFinding, ...] = ()
     has_earlier_failure: bool = False  # that is left out, because a present one describes it better
+    is_outdated: bool = False  # only a lease that has ended during the reading explains a failure, which may persist
 
 
 def evaluate(observation: HostObservation) -> Evaluation:
@@ -75,7 +76,9 @@ def evaluate(observation: HostObservation) -> Evaluation:
     covers = {} if window is None else list_covers(window)
     # No lease makes a failed or blocked driver work or undoes past errors, but a quarantine already reports them.
     quarantines = {finding.function for finding in findings if finding.check == QUARANTINE_CHECK}
+    lasting = {} if window is None else list_covers(msgspec.structs.replace(window, before=window.after))
     explained = []
+    is_outdated = False
     for finding in _list_findings(observation):
         if finding.check == INVENTORY_CHECK:  # about no single function
             findings.append(finding)
@@ -90,9 +93,11 @@ def evaluate(observation: HostObservation) -> Evaluation:
             findings.append(finding)
         elif not _comes_with_any_lease(finding):
             explained.append(ExplainedFinding(finding, covers[port]))
+            is_covered = any(is_at_or_below(address, item, observation.functions) for item in lasting)
+            is_outdated |= finding.health is Health.FAILED and not is_covered
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
     distinct = drop_repeated_failures(findings, observation.functions)
-    return Evaluation(advise(distinct, observation), tuple(explained), recoveries, distinct != findings)
+    return Evaluation(advise(distinct, observation), tuple(explained), recoveries, distinct != findings, is_outdated)
 
 
 def _comes_with_any_lease(finding: AuditFinding) -> bool:

@@ -1,11 +1,13 @@
 """Test `status` on a host that changes while it is being read."""
 
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
 
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import _observation, _status
+from holdfast.shared.health_rules.evaluate import Evaluation
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import SlotReport, SlotReports, SlotState
 
@@ -16,11 +18,13 @@ async def test_card_removed_during_status_causes_a_retry(
 ) -> None:
     calls: list[Any] = []
 
-    async def read_once(session: Any, *_: Any) -> str:
+    reading = SimpleNamespace(evaluation=Evaluation())
+
+    async def read_once(session: Any, *_: Any) -> Any:
         calls.append(session)
         if len(calls) == 1:
             raise Failure(code, "read: no function at 0000:01:00.0")
-        return "reading"
+        return reading
 
     monkeypatch.setattr(_observation, "_read_once", read_once)
     session: Any = object()
@@ -28,7 +32,7 @@ async def test_card_removed_during_status_causes_a_retry(
         with pytest.raises(Failure):
             await _observation._read_with_retry(session, _observation.RegisterScope.ALL, None)
     else:
-        assert await _observation._read_with_retry(session, _observation.RegisterScope.ALL, None) == "reading"
+        assert await _observation._read_with_retry(session, _observation.RegisterScope.ALL, None) is reading
     assert len(calls) == attempts
 
 

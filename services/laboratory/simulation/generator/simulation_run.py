@@ -208,7 +208,9 @@ class SimulationRun:
     async def _check_results(self) -> list[str]:
         """Return the violations of the rules for results, on a host that has settled."""
         deadline = self.loop.now + _SETTLE_TIMEOUT_S  # a restarted coordinator may have yet to publish a result
-        while any(check_one_result_each(self._list_history())) and self.loop.now < deadline:  # noqa: ASYNC110
+        stored = self._stored_events()
+        lost = {self._decode_event(data).lease for key, data in self._archived_events.items() if key not in stored}
+        while any(check_one_result_each(self._list_history(), lost)) and self.loop.now < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
         registry = (await self._read_host_state()).registry
 
@@ -216,7 +218,7 @@ class SimulationRun:
             return function not in registry or not registry[function].present or registry[function].has_failed
 
         return [
-            *check_one_result_each(self._list_history()),
+            *check_one_result_each(self._list_history(), lost),
             *check_trace_ids(self._list_history()),
             *self._resets.check_drivers_told(self._host.kernel, is_shown_failed),
         ]

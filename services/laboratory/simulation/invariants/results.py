@@ -4,7 +4,7 @@ A history has each id once, as the stream does. So two equal results in it were 
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Container, Hashable, Iterator, Sequence
 from datetime import datetime
 
 from holdfast.shared.history.outage import find_final_verdicts
@@ -39,15 +39,23 @@ def _identify_result(event: Event) -> Hashable | None:
     return None
 
 
-def check_one_result_each(history: Sequence[Event]) -> Iterator[str]:
-    """Yield each operation of the coordinator that has started, and has no result or several. For a finished run."""
+def check_one_result_each(history: Sequence[Event], lost: Container[str | None] = ()) -> Iterator[str]:
+    """Yield each operation of the coordinator that has started, and has no result or several. For a finished run.
+
+    `lost`: the leases whose start and journal NATS has lost with its storage. These may have no result.
+    """
     results = Counter(event.lease for event in history if event.what is EventType.RECOVERY_CLOSED)
     # A fabric that loses power may forget a lease that it has just granted. The lease that continues it has the result.
     known = {event.lease for event in history if event.service == "fabric"}
     continued = (progress.continues for event in history if (progress := event.read(events.RecoveryProgress)))
     results.update({lease for lease in continued if lease not in known and lease not in results})
     for event in history:
-        if event.what is EventType.RECOVERY_STARTED and event.service != "kernel" and results[event.lease] != 1:
+        allowed = {0, 1} if event.lease in lost else {1}
+        if (
+            event.what is EventType.RECOVERY_STARTED
+            and event.service != "kernel"
+            and results[event.lease] not in allowed
+        ):
             yield f"P13: {event.lease} ({event.cause}) has started, and has {results[event.lease]} results"
 
 

@@ -216,6 +216,7 @@ class CardHistory(NamedTuple):
         may_work_now = reading.symptom is Symptom.WORKING or _is_busy(reading.recovery)
         may_have_worked_before = self.conditions.may_have_worked or self.is_late_start  # rule 6
         may_have_worked = may_work_now or (may_have_worked_before and reading.is_link_up)
+        has_worked = reading.symptom is Symptom.WORKING or (self.conditions.has_worked and reading.is_link_up)
         # A port that is contained again at once never looks empty, so only its leases show that recoveries end. If one
         # recovery lasts this long, a driver hangs, and a removal would hang on that driver too.
         is_later_recovery = reading.recovery_id not in {"", absence.first_recovery_id}
@@ -229,6 +230,7 @@ class CardHistory(NamedTuple):
             kind=reading.kind,
             is_hotplug_disabled=reading.is_hotplug_disabled,
             may_have_worked=may_have_worked and reading.has_event,
+            has_worked=has_worked and reading.has_event,
             has_lost_link=self.outage.has_lost_link,
             is_empty_since_release=absence.empty_releases > 0,
             stays_unseen=stays_contained or stays_empty,

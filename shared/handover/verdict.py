@@ -135,6 +135,7 @@ class CardConditions(NamedTuple):
     is_hotplug_disabled: bool = False  # as in `CardReading`
     # Since the latched event, the card has worked or the kernel has run a recovery, and the link has stayed up.
     may_have_worked: bool = False
+    has_worked: bool = False  # likewise, but a reading has shown it
     has_lost_link: bool = False  # while the kernel was idle
     is_empty_since_release: bool = False  # a recovery has released the port, and no link or presence has followed
     # Recoveries follow each other without link or presence: for LINK_RECOVERY_S, with more than MAX_EMPTY_RELEASES
@@ -247,8 +248,11 @@ CARD_TABLE: Final = DecisionTable[CardConditions, Ruling](
     DecisionRow("K22", _AFTER_EVENT | _DISK | when(symptom=Symptom.SILENT, may_have_worked=True),
         Ruling(CardVerdict.FAILED, DRIVER_RESET_S, Plus.GRACE), "the card does not respond"),
     # Its driver may be restarting its firmware, as bnxt_en does.
-    DecisionRow("K17", _AFTER_EVENT | _NO_DISK | when(symptom=Symptom.SILENT),
+    DecisionRow("K17", _AFTER_EVENT | _NO_DISK | when(symptom=Symptom.SILENT, has_worked=False),
         Ruling(CardVerdict.FAILED, DRIVER_RESET_S, Plus.GRACE), "the card does not respond"),
+    # It fell silent before the event was cleared, or else K11 would leave it to its driver.
+    DecisionRow("K28", _AFTER_EVENT | _NO_DISK | when(symptom=Symptom.SILENT, has_worked=True),
+        Ruling(CardVerdict.FAILED, READY_S, Plus.GRACE), "the card does not respond"),
 )  # fmt: skip
 
 

@@ -26,6 +26,7 @@ SEEDS_BY_PORT = {
     "slow link that bounces in a reset": 9110370,
     "presence that returns after pciehp": 9212462,
     "presence that returns in the next containment": 41000092,
+    "resets by the driver right after a recovery": 41000766,
     "events in two slots while hotplug stops": 9500124,
 }
 

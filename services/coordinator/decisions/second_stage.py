@@ -3,8 +3,9 @@
 from collections.abc import Collection
 
 from holdfast.shared.pcie import Address, Function, Incarnation, Topology, is_answered
+from holdfast.shared.pcie.registers import SlotStatus
 from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
-from holdfast.shared.protocol.config_access import incarnation_op, run_operation_groups
+from holdfast.shared.protocol.config_access import incarnation_op, read_port_view, run_operation_groups
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 
 
@@ -14,8 +15,12 @@ async def find_unconfigured_functions(
     """Return the functions on the port's link that respond but were reset and never restored, with their incarnations.
 
     A function that has kept its configuration may be working: after a non-fatal error the kernel reports failure
-    without having reset anything. One that does not respond is left to hotplug.
+    without having reset anything. One that does not respond is left to hotplug, and so is a card that was reseated.
     """
+    function = topology.find(port)
+    view = await read_port_view(function) if function is not None and function.hotplug_capable else None
+    if view is not None and view.has_presence_pins and view.latched_changes & SlotStatus.PRESENCE_CHANGED:
+        return {}
     candidates = [function for function in _physical_children(port, topology) if function.address not in resumed]
     # The incarnation comes first, so that the registers of one device never condemn the next.
     values = await run_operation_groups(

@@ -66,7 +66,7 @@ async def check_mask_before_reply(state: FabricState, request: Open, lease: Leas
     if (slot := await _find_slot_with_pciehp(state, lease)) is not None:
         busy = "pciehp is busy, a process has the card open through VFIO, or /run/udev is read-only"
         return make_refusal(Reason.NOT_MASKED, f"pciehp is still bound to {slot.address}: {busy}", lease.ref)
-    if (added := await _find_added_function(state, lease)) is not None:
+    if (added := await find_added_function(state, lease)) is not None:
         return make_refusal(Reason.NOT_MASKED, f"the kernel has just added {added}; try again", lease.ref)
     if (uncovered := await _find_uncovered_driver(state, lease)) is not None:
         why = f"{uncovered} has a driver, but could not be read; try again, or remove it through sysfs"
@@ -104,7 +104,7 @@ async def _find_slot_with_pciehp(state: FabricState, lease: Lease) -> Function |
     return None
 
 
-async def _find_added_function(state: FabricState, lease: Lease) -> Address | None:
+async def find_added_function(state: FabricState, lease: Lease) -> Address | None:
     """Return a function that pciehp has enumerated just before its unbind.
 
     The lease has not checked its users, would not unbind its driver, and would not mask it if it is a port.

@@ -82,7 +82,7 @@ class HostKernel(Protocol):
         """Return the lines of the AER and link tracepoints from now on. Raises OSError, SysfsError."""
 
     def find_recovery_port(self, function: Address) -> Address | None:
-        """Return the port that the kernel recovers after an error of this function; None if its bus is gone."""
+        """Return the port that the kernel recovers after an error of this function; None if that is gone."""
 
     def list_endpoints(self, top: Address | None = None) -> tuple[Address, ...]:
         """Return the functions at and below `top` that are no bridges; with None, all that a recovery can reach."""

@@ -86,7 +86,10 @@ class LinuxHost:
         names = reversed(resolve_links(bus).parts[:-2])
         bridges = list(itertools.takewhile(bool, map(parse_address_or_none, names)))
         # From the root down, bridges alternate between those that lead to a link and upstream ports.
-        is_port = self._is_bridge(function) and len(bridges) % 2 == 0
+        may_be_port = len(bridges) % 2 == 0
+        if may_be_port and bridges and not self.has_function(function):
+            return None
+        is_port = may_be_port and self._is_bridge(function)
         return function if is_port or not bridges else bridges[0]
 
     def list_endpoints(self, top: Address | None = None) -> tuple[Address, ...]:

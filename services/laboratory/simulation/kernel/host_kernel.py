@@ -54,7 +54,8 @@ class SimulatedHostKernel:
         if function in devices and devices[function].function.spec.is_port:
             return function
         bridges = (device.function.spec for device in devices.values())
-        return next((spec.address for spec in bridges if spec.bus and spec.bus[0] == function.bus), None)
+        above = next((spec for spec in bridges if spec.bus and spec.bus[0] == function.bus), None)
+        return above.address if above is not None and (above.is_port or function in devices) else None
 
     def list_endpoints(self, top: Address | None = None) -> tuple[Address, ...]:
         devices = self._devices.by_address

@@ -47,6 +47,7 @@ def read_card(
         has_presence_event=registers.has_presence_event,
         is_present=registers.has_card,
         have_pins_shown_card=registers.declares_pins and slot.have_pins_shown_card,
+        is_presence_late=slot.is_presence_late,
         was_reseated=registers.was_reseated and slot.trusts_presence_event,
         has_latched_event=registers.has_event,
         may_have_lost_event=slot.has_resumed or slot.follows_lease,

@@ -58,13 +58,10 @@ class _Hold(NamedTuple):
     held_s: float = 0.0
     absent_s: float = 0.0  # without presence, up to the last reading
     is_long: bool = False  # pciehp would have stopped waiting for the recovery
-    is_absent: bool = False  # at the last reading without a link
-    # The link has returned before presence did. So presence is in-band, and may yet be set during the next containment.
-    is_presence_late: bool = False
 
     def after_link_up(self) -> "_Hold":
         """Return what still counts. In-band presence may drop only at the release, so the next reading may show it."""
-        return _Hold(is_long=self.is_long, is_presence_late=self.is_absent or self.is_presence_late)
+        return _Hold(is_long=self.is_long)
 
 
 class CardHistory(NamedTuple):
@@ -206,7 +203,7 @@ class CardHistory(NamedTuple):
             grace_s=grace_s,
             outage=outage,
             absence=absence,
-            hold=_Hold() if verdict is CardVerdict.KEEP else hold,
+            hold=hold,
             recovering_at=recovering_at,
             unready_s=0.0 if verdict is CardVerdict.KEEP else self._extend_unready_s(reading, gap_s),
         )
@@ -237,16 +234,13 @@ class CardHistory(NamedTuple):
         )
 
     def _extend_hold(self, reading: CardReading, gap_s: float, grace_s: float, *, is_stall: bool) -> _Hold:
-        if reading.drives is DrivePlace.NONE or reading.is_hotplug_disabled:
+        if reading.drives is DrivePlace.NONE or reading.is_hotplug_disabled or reading.is_link_up:
             return _Hold()
-        if reading.is_link_up:
-            return self.hold.after_link_up()._replace(is_long=False)
-        is_absent = not reading.is_present
-        hold = self.hold._replace(is_absent=is_absent, is_presence_late=is_absent and self.hold.is_presence_late)
+        hold = self.hold
         if not (reading.is_held_down and self.symptom is Symptom.HELD_DOWN):
             return hold._replace(absent_s=0.0)
         held_s = hold.held_s + gap_s
-        absent_s = hold.absent_s + gap_s if is_absent and not (is_stall or hold.is_presence_late) else 0.0
+        absent_s = hold.absent_s + gap_s if not (reading.is_present or reading.is_presence_late or is_stall) else 0.0
         return hold._replace(held_s=held_s, absent_s=absent_s, is_long=held_s >= LINK_RECOVERY_S + grace_s)
 
     def _find_swap(self, reading: CardReading, hold: _Hold, *, is_stall: bool) -> SwapEvidence:

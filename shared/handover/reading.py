@@ -91,6 +91,7 @@ class SlotReading(NamedTuple):
     has_presence_event: bool = False
     is_present: bool = True  # presence is detected, or the link is up
     have_pins_shown_card: bool = False  # see `CardReading`
+    is_presence_late: bool = False  # likewise
     was_reseated: bool = False
     has_latched_event: bool = False  # of link or presence
     may_have_lost_event: bool = False  # a suspend, or the lease that is ending, may have cleared one
@@ -124,6 +125,8 @@ class CardReading(NamedTuple):
     is_hotplug_disabled: bool = False
     has_presence_event: bool = False  # Presence Detect Changed is latched
     drives: DrivePlace = DrivePlace.NONE  # only the watchdog knows that
+    # The link has come up without presence, which is still clear. So it is in-band, and may be set in a containment.
+    is_presence_late: bool = False
 
     @property
     def symptom(self) -> Symptom:
@@ -169,6 +172,7 @@ def describe_card(slot: SlotReading, functions: Sequence[FunctionReading]) -> Ca
         is_hotplug_disabled=slot.is_hotplug_disabled,
         has_presence_event=slot.has_presence_event,
         drives=slot.drives,
+        is_presence_late=slot.is_presence_late,
     )
 
 

@@ -35,14 +35,9 @@ def test_presence_that_returns_with_the_link_is_none():
 
 
 def test_presence_that_returns_after_the_link_and_in_the_next_containment_is_none():
-    late = (HELD_AND_ABSENT, 1), (RELEASED, 1 / 16), (HELD_AND_ABSENT, 1), (HELD, 1)
+    late = (HELD_AND_ABSENT._replace(is_presence_late=True), 1), (HELD, 1)
     assert not play(*late).is_final
     assert play(*late, (RELEASED, 1), (HELD_AND_ABSENT, 1), (HELD, 1)).row.name == "K24"
-
-
-def test_late_presence_is_forgotten_once_the_drive_works():
-    glitch = (HELD_AND_ABSENT, 1 / 8), (RELEASED, 1), (WORKING._replace(drives=DrivePlace.ON_CARD), 1)
-    assert play(*glitch, (HELD_AND_ABSENT, 1), (HELD, 1)).row.name == "K24"
 
 
 def test_a_stall_of_the_observer_gives_a_drive_that_could_be_another_no_more_time():

@@ -186,3 +186,15 @@ def test_lockdown_is_assumed_only_if_the_kernel_reports_it(tree) -> None:
     assert not is_locked_down(tree.root)
     lock_down(tree)
     assert is_locked_down(tree.root)
+
+
+@pytest.mark.parametrize(
+    ("readings", "is_late"),
+    [("empty link", True), ("empty link empty", True), ("empty link card empty", False), ("card link empty", False)],
+)
+def test_presence_is_late_from_a_link_that_comes_up_without_it_until_it_is_set(tree, slot, readings, is_late) -> None:
+    for name in readings.split():
+        tree.set_register(ROOT, LINK_STATUS, 0 if name == "empty" else reg.LinkStatus.LINK_ACTIVE)
+        tree.set_register(ROOT, SLOT_STATUS, PRESENT if name == "card" else 0)
+        slot.is_undisturbed()
+    assert slot.is_presence_late is is_late

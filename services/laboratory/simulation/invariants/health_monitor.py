@@ -145,8 +145,16 @@ class HealthMonitor:
             is_leased = any(_is_about(item, self._paths[function]) for item in reading.evaluation.recoveries)
             # pciehp has stopped waiting for a recovery that is still queued, and a lease explains the card's absence.
             is_removed = self._find_device(function) is None and _is_leased(self._paths[function], reading)
-            if is_leased or (drivers is not None and (is_removed or function in drivers.recovering)):
+            # If the log has lost the start of a recovery, nothing shows that a restored card still awaits its driver.
+            is_unlogged = self._is_recovering_after_log_wrapped()
+            if is_leased or is_unlogged or (drivers is not None and (is_removed or function in drivers.recovering)):
                 self._failed.pop(function, None)
+
+    def _is_recovering_after_log_wrapped(self) -> bool:
+        if self._kernel is None or self._kernel.recovery.is_idle:
+            return False
+        log = self._kernel.devices.messages.kmsg
+        return log.count > len(log.messages)
 
     def _find_device(self, function: Address) -> KernelPciDevice | None:
         return None if self._kernel is None else self._kernel.devices.by_address.get(function)

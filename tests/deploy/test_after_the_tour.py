@@ -50,7 +50,7 @@ def read_web_ui(stack):
     """Return the items that a browser has when the host has been read."""
     items = {}
     with open_web_ui(stack, "events?host=lab") as stream:
-        for line in (line for line in stream if line.startswith(b"data:")):
+        for line in (line for line in stream if line.startswith(b"data: {")):
             items |= json.loads(line[5:]).get("changed", {})
             if items.get("host/lab/", {}).get("stale_reason", "unread") is None:
                 break

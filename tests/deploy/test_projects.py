@@ -136,10 +136,13 @@ def test_a_hold_survives_an_upgrade_and_a_rollback(checkout, variables):
     user.run("until docker logs holdfast-test-hold | grep started; do sleep 1; done")
     git_checkout, *rollback = ROLLBACK  # the copy is no repository, so `extract_release` stands in for git
     assert git_checkout.line == f"git checkout {PREVIOUS_COMMIT}"
-    for replace_files, commands in (
-        (lambda: update(user, variables), UPGRADE),
-        (lambda: extract_release(PREVIOUS_COMMIT, user.folder), rollback),
-    ):
+    old_environment = dict(user.shell.environment)
+
+    def restore_release():
+        extract_release(PREVIOUS_COMMIT, user.folder)
+        user.shell.environment |= old_environment
+
+    for replace_files, commands in ((lambda: update(user, variables), UPGRADE), (restore_release, rollback)):
         before = list_running()
         replace_files()
         user.shell.run_commands(commands)

@@ -18,6 +18,7 @@ from .verdict import (
     MAX_EMPTY_RELEASES,
     MAX_GAP_S,
     MAX_UNATTRIBUTED_WAIT_S,
+    RESPONSE_S,
     SETTLE_S,
     WAIT_TABLE,
     CardConditions,
@@ -272,6 +273,8 @@ class CardHistory(NamedTuple):
             return 0.0
         if self.is_late_start and reading.symptom in _UNREADY:  # rule 6
             return DRIVER_RESET_S
+        if self.is_late_start and reading.symptom is Symptom.UNCONFIGURED:
+            return RESPONSE_S
         if self.symptom in _UNREADY:
             return self.unready_s + gap_s
         if self.symptom is Symptom.NOT_READ and self.unready_s < DRIVER_RESET_S:  # rule 7

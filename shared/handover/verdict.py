@@ -21,7 +21,7 @@ A row describes one reading. These rules are about a series of readings, and `Ca
 4. A card that keeps changing between symptoms has failed `FLAPPING_S` after the delay of its present one.
 5. A card is not declared failed or swapped within `SETTLE_S` of any recovery.
 6. An observer that starts while a card is silent or not ready assumes that its driver began a reset `DRIVER_RESET_S`
-   earlier.
+   earlier. If the card is unconfigured, it assumes that the card has just become ready after `RESPONSE_S`.
 7. No card is read during a recovery, so up to `DRIVER_RESET_S` of that time count as if it had not been ready.
 8. A card gets an accelerator's time if a bus reset or Link Disable was seen outside any recovery, because a program
    that does that may also restore the card.

@@ -129,8 +129,8 @@ def test_a_slot_that_never_settles_is_given_up():
 
 def test_p3_a_hand_over_waits_for_the_removal_grace():
     slot = Slot("keep", grace_s=5.0, has_pciehp=False, has_power_controller=False)
-    steps = [slot.read(1, response=Symptom.UNCONFIGURED) for _ in range(7)]
-    assert steps == [*["wait"] * 6, "bind power_off power_on"]
+    steps = [slot.read(1, response=Symptom.UNCONFIGURED) for _ in range(8)]
+    assert steps == [*["wait"] * 7, "bind power_off power_on"]
 
 
 def test_p3_a_hand_over_that_starts_during_a_driver_s_reset_waits_for_the_restore():

@@ -1,20 +1,17 @@
 """Remember the simulated functions that have failed, as the list of cards does on a real host."""
 
 from collections.abc import Collection
-from typing import Final
 
 import msgspec
 
 from holdfast.shared.health_rules.devices import make_still_failed
 from holdfast.shared.health_rules.failures import Proof, Sign, collect_proofs, is_over
 from holdfast.shared.pcie import Address
-from holdfast.shared.pcie.registers import BAR
+from holdfast.shared.pcie.registers import COMMAND, Command
 from holdfast.shared.protocol.requests import DeviceFault, DriverStates
 
 from .machine import Machine
 from .topology.specs import FunctionSpec
-
-_BAR_FLAGS: Final = 0xF
 
 
 class FailureMemory:
@@ -54,7 +51,8 @@ class FailureMemory:
             responds = address in reachable and now >= function.ready_at
             runs = responds and address not in drivers.stopped_functions and not drivers.has_failed(address)
             needs_bars = bool(function.spec.bars) and function.spec.driver is not None
-            is_configured = not needs_bars or any(function.get_register(bar) & ~_BAR_FLAGS for bar in BAR)
+            # A reset may leave an address in a BAR, but it stops the decoding.
+            is_configured = not needs_bars or bool(function.get_register(COMMAND) & Command.MEMORY_SPACE)
             self._failed[address] = function.spec
             if is_over(Sign.STOPPED, collect_proofs({Proof.BOUND: runs and is_configured})):
                 del self._failed[address]

@@ -297,8 +297,11 @@ class SimulationRun:
             except TimeoutError:
                 return [f"progress: {name} does not become ready"]
         session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
-        works = list_working_functions(self._host.machine, kernel)
-        return await check_health(session, works, may_be_unknown, registry_lost=bool(self._server.incarnation))
+        while True:  # a restarted kernel service may bind a driver during the reading
+            works = list_working_functions(self._host.machine, kernel)
+            found = await check_health(session, works, may_be_unknown, registry_lost=bool(self._server.incarnation))
+            if not found or works == list_working_functions(self._host.machine, kernel):
+                return found
 
     def iter_events(self) -> Iterator[Event]:
         """Iterate over all events that were ever stored, each once."""

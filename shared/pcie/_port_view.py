@@ -145,6 +145,11 @@ class PortView(msgspec.Struct, frozen=True):
         """Whether the port declares presence pins, and they are not seen to miss a card whose link is active."""
         return self.in_band_presence_disabled and (bool(self.presence_detected) or not self.link_active)
 
+    @property
+    def have_pins_changed(self) -> bool:
+        """Whether presence pins have latched a change, so that the card was reseated, replaced or pulled."""
+        return self.has_presence_pins and bool(self.latched_changes & reg.SlotStatus.PRESENCE_CHANGED)
+
     def presence(self, *, link_may_be_up: bool = True) -> Presence:
         """Interpret Presence Detect State. `link_may_be_up`: no upstream port holds the link down."""
         if self.presence_detected is None:
@@ -162,8 +167,7 @@ class PortView(msgspec.Struct, frozen=True):
     @property
     def have_pins_lost_card(self) -> bool:
         """Whether the pins have latched a change and show no card, so they have shown one before."""
-        has_changed = bool(self.latched_changes & reg.SlotStatus.PRESENCE_CHANGED)
-        return self.has_presence_pins and has_changed and not self.presence_detected
+        return self.have_pins_changed and not self.presence_detected
 
     @property
     def is_card_apparently_absent(self) -> bool:

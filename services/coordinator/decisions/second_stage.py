@@ -3,7 +3,6 @@
 from collections.abc import Collection
 
 from holdfast.shared.pcie import Address, Function, Incarnation, Topology, is_answered
-from holdfast.shared.pcie.registers import SlotStatus
 from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
 from holdfast.shared.protocol.config_access import incarnation_op, read_port_view, run_operation_groups
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
@@ -17,9 +16,9 @@ async def find_unconfigured_functions(
     A function that has kept its configuration may be working: after a non-fatal error the kernel reports failure
     without having reset anything. One that does not respond is left to hotplug, and so is a card that was reseated.
     """
-    function = topology.find(port)
-    view = await read_port_view(function) if function is not None and function.hotplug_capable else None
-    if view is not None and view.has_presence_pins and view.latched_changes & SlotStatus.PRESENCE_CHANGED:
+    slot = topology.find(port)
+    view = await read_port_view(slot) if slot is not None and topology.control(port).is_protected else None
+    if view is not None and view.have_pins_changed:
         return {}
     candidates = [function for function in _physical_children(port, topology) if function.address not in resumed]
     # The incarnation comes first, so that the registers of one device never condemn the next.

@@ -154,7 +154,8 @@ def check_no_needless_removal(kernel: SimulatedKernel) -> Iterator[str]:
             for other_at, other in kernel.devices.justified_removals
             if other.address != device.address
         )
-        if by_holdfast and not left_with_another:
+        is_switched_off = not kernel.switched_off.isdisjoint(above.address for above in path)
+        if by_holdfast and not (left_with_another or is_switched_off):
             yield f"P4: {description}, although nothing had changed since it was added"
 
 

@@ -60,7 +60,8 @@ class KernelPciDevice:
     recovery_failed: bool = False
     contained_at: float = inf  # of a port above drives in bays: the start of its last containment
     released_at: float = inf  # and its end
-    was_unbound_dead: bool = False  # its driver had given up when it was last unbound
+    was_unbound_dead: bool = False  # its driver had given up when it was last unbound, or seemed to have
+    awaits_probe: bool = False  # a slow scan has listed it; sysfs shows the same after a probe that has failed
     has_failed_restart: bool = False  # at any time
     link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
 
@@ -342,6 +343,8 @@ class KernelDeviceList:
             added: list[KernelPciDevice] = []
             await self._scan_below(bridge, added)
             if assignment_delay_s:
+                for device in added:
+                    device.awaits_probe = True
                 endpoints = [device.address for device in added if not device.function.spec.is_bridge]
                 for address, register in product(endpoints, (reg.COMMAND, *reg.BAR)):
                     self.write_register(address, register, 0)
@@ -349,6 +352,7 @@ class KernelDeviceList:
                 for address in endpoints:
                     self.restore_config_space(address)
             for device in added:
+                device.awaits_probe = False
                 _probe(device)
                 if device.driver is not None:
                     self.move_bar(device)
@@ -411,6 +415,8 @@ class KernelDeviceList:
         above = (port for port in self.path_to_root(top) if port is not top)
         may_hide_swap = any(min(now, port.released_at) - port.contained_at >= LINK_RECOVERY_S for port in above)
         for device in devices:
+            driver = device.function.spec.driver
+            device.was_unbound_dead |= device.awaits_probe and driver is not None and driver.name == "nvme"
             if not (device.removing or device.was_disturbed or device.recovery_failed or may_hide_swap):
                 path = tuple(self.path_to_root(device))
                 self.needless_removals.append(NeedlessRemoval(now, device, by_holdfast, path))

@@ -45,10 +45,6 @@ def check_one_result_each(history: Sequence[Event], lost: Container[str | None] 
     `lost`: the leases whose start and journal NATS has lost with its storage. These may have no result.
     """
     results = Counter(event.lease for event in history if event.what is EventType.RECOVERY_CLOSED)
-    # A fabric that loses power may forget a lease that it has just granted. The lease that continues it has the result.
-    known = {event.lease for event in history if event.service == "fabric"}
-    continued = (progress.continues for event in history if (progress := event.read(events.RecoveryProgress)))
-    results.update({lease for lease in continued if lease not in known and lease not in results})
     for event in history:
         allowed = {0, 1} if event.lease in lost else {1}
         if (

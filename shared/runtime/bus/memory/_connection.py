@@ -271,7 +271,7 @@ class MemoryBus:
     def _dispatch_request(
         self, kind: RequestType, handler: Callable[[Request], object], delivered: DeliveredMessage
     ) -> None:
-        request = _MemoryRequest(delivered, self._outbox)
+        request = _MemoryRequest(delivered, self._outbox, partial(self._server.has_client, self))
         try:
             request.message = decode(delivered.data, kind)
         except ProtocolError as error:
@@ -360,8 +360,9 @@ class _MemoryRequest:
     message: Message
     requester: Requester | None = None  # there are no users
 
-    def __init__(self, delivered: DeliveredMessage, outbox: EventOutbox) -> None:
+    def __init__(self, delivered: DeliveredMessage, outbox: EventOutbox, is_alive: Callable[[], bool]) -> None:
         self.subject = delivered.subject
+        self._is_alive = is_alive  # a process that is killed at a failpoint still finishes its current callback
         self._outbox = outbox
         self._on_reply = delivered.on_reply
         self._given_trace_id = delivered.trace_id
@@ -387,7 +388,7 @@ class _MemoryRequest:
 
     def send_reply(self, reply: Message) -> None:
         """Send the reply without awaiting. Do nothing if the message has no reply callback."""
-        if self._on_reply is not None:
+        if self._on_reply is not None and self._is_alive():
             self._outbox.send_now()
             self._on_reply(encode(reply, as_json=self._as_json))
 

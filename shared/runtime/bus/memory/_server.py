@@ -94,6 +94,10 @@ class MemoryServer:
         """Register a client."""
         self._clients.append(client)
 
+    def has_client(self, client: ConnectedClient) -> bool:
+        """Return whether a client is registered."""
+        return client in self._clients
+
     def remove_client(self, client: ConnectedClient) -> None:
         """Remove a client whose connection has closed or whose process has died."""
         if client in self._clients:

@@ -58,7 +58,7 @@ class KernelPciDevice:
     was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
     was_recovered: bool = False  # a recovery by the kernel has reset it, or tried to
     recovery_failed: bool = False
-    contained_at: float = inf  # of a port above drives in bays: the start of its last containment
+    contained_at: float = inf  # of a port that would hide the swap of a drive: the start of its last containment
     released_at: float = inf  # and its end
     was_unbound_dead: bool = False  # its driver had given up when it was last unbound, or seemed to have
     awaits_probe: bool = False  # a slow scan has listed it; sysfs shows the same after a probe that has failed
@@ -399,8 +399,11 @@ class KernelDeviceList:
         return any(device.is_storage for bay in bays for device in self.devices_below(bay.address))
 
     def record_containment(self, port: KernelPciDevice) -> None:
-        """Record when a port above drives in bays was contained."""
-        port.contained_at = asyncio.get_running_loop().time() if self.has_drive_in_bay(port.address) else inf
+        """Record when a port was contained, if nothing would show the swap of a drive below it."""
+        slot = port.function.spec.slot
+        has_drive = any(device.is_storage for device in self.devices_below(port.address))
+        is_hidden = self.has_drive_in_bay(port.address) or (has_drive and slot and not slot.out_of_band_presence)
+        port.contained_at = asyncio.get_running_loop().time() if is_hidden else inf
         port.released_at = inf
 
     async def remove_device(self, top: KernelPciDevice, *, by_holdfast: bool) -> None:
@@ -411,7 +414,7 @@ class KernelDeviceList:
         if by_holdfast and not (top.was_disturbed or top.recovery_failed or top.removing):
             self.on_action("a removal", top, None)
         now = asyncio.get_running_loop().time()
-        # Nothing shows a swap in a bay, so its switch gets only the time that pciehp gives it (row K25).
+        # Nothing shows a swap in a bay or without pins, so the card gets only the time that pciehp gives it (row K25).
         above = (port for port in self.path_to_root(top) if port is not top)
         may_hide_swap = any(min(now, port.released_at) - port.contained_at >= LINK_RECOVERY_S for port in above)
         for device in devices:

@@ -193,6 +193,8 @@ class CardHistory(NamedTuple):
             # The gap counts only if the card was suspect at both of its ends.
             suspect_s = gap_s if self.verdict.removes_card and verdict.removes_card else 0.0
             outage = self._extend_outage(reading, suspect_s, now)
+        # A driver may reset its accelerator as soon as a recovery has ended, before any reading has shown the link.
+        may_have_missed_link |= row.name == "K6" and self.conditions.recovery is Recovery.RUNNING
         if may_have_missed_link and reading.symptom is Symptom.ABSENT:
             outage = outage._replace(symptom_s=0.0)
 

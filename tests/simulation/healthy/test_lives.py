@@ -29,6 +29,7 @@ SEEDS_BY_PORT = {
     "resets by the driver right after a recovery": 41000766,
     "presence that is still late when the drive works": 42000495,
     "reset by the driver as a hand-over begins": 42000623,
+    "reset by the driver as a slow link returns": 43000204,
     "events in two slots while hotplug stops": 9500124,
 }
 

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from holdfast.services.fabric.ledger.state import FABRIC_HOLDER_NAME
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import events
@@ -102,6 +103,7 @@ def check_p2_close_order(history: Iterable[Event], topology: Topology) -> list[s
     saved: dict[str, dict[Address, int]] = {}
     unmasked: dict[str, dict[Address, int | None]] = {}
     handed_over: dict[str, set[Address]] = {}
+    expired: set[str] = set()
     for event in sorted(history, key=lambda event: event.at):
         lease = event.lease or ""
         match event.read(EVENT_DATA_CLASSES[event.what]):
@@ -119,7 +121,10 @@ def check_p2_close_order(history: Iterable[Event], topology: Topology) -> list[s
             case events.LeaseClosed() if lease in saved:
                 gone = handed_over.get(lease, set())
                 violations += _check_enables_restored(lease, saved[lease], unmasked.get(lease, {}), gone)
-            case events.RecoveryStep(step="resume") if lease in unmasked:
+            case events.LeaseTakenOver(holder=holder) if holder == FABRIC_HOLDER_NAME:
+                expired.add(lease)
+            # A frozen holder may still begin a step of a lease that it has lost. Its driver calls are fenced.
+            case events.RecoveryStep(step="resume") if lease in unmasked and lease not in expired:
                 violations.append(f"P2: {lease} was unmasked before its drivers resumed")
     return violations
 

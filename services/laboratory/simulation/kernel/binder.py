@@ -168,9 +168,14 @@ class DriverBinderModel:
             yield
             return
         disable = reg.LinkControl.LINK_DISABLE
-        self._devices.modify_register(port.address, reg.LINK_CONTROL, disable, disable)
+
+        async def write(value: int) -> bool:  # in the kernel, or the link's timers would die with this process
+            self._devices.modify_register(port.address, reg.LINK_CONTROL, disable, value)
+            return True
+
+        await self._write(write(disable))
         yield
-        self._devices.modify_register(port.address, reg.LINK_CONTROL, disable, 0)
+        await self._write(write(0))
         await wait_until(lambda: self._devices.is_link_active(port.address), timing.LINK_ACTIVE_MAX_S)
 
     async def _unbind_driver(self, device: KernelPciDevice, *, for_reset: bool = False) -> None:

@@ -34,8 +34,10 @@ def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
 def list_earlier_failures(observation: HostObservation) -> Iterator[AuditFinding]:
     """Yield the failures that a service remembers, except in a slot that an operator has switched off since."""
     for fault in observation.drivers.earlier_faults if observation.drivers else ():
-        record = observation.devices.get(Address.parse(fault.subject))
-        if record is None or record.present or not record.is_dismissed:
+        address = Address.parse(fault.subject)
+        record = observation.devices.get(address)
+        is_dismissed = _is_switched_off(address, observation) if record is None else record.is_dismissed
+        if not is_dismissed or (record is not None and record.present):
             yield fault_to_finding(fault)
 
 
@@ -105,6 +107,9 @@ def _select_reported(observation: HostObservation) -> list[AuditFinding]:
 def _list_present_functions(observation: HostObservation) -> list[Address]:
     """Leave out removed functions: one still responds in a slot that is off, but has no power controller."""
     unregistered = observation.functions.keys() - observation.devices.keys() - {*observation.unanswered}
-    off = [port.function for port in observation.ports if port.is_switched_off]
-    unregistered = {address for address in unregistered if not any(port.routes_to(address) for port in off)}
+    unregistered = {address for address in unregistered if not _is_switched_off(address, observation)}
     return sorted(unregistered | {address for address, device in observation.devices.items() if device.present})
+
+
+def _is_switched_off(address: Address, observation: HostObservation) -> bool:
+    return any(port.is_switched_off and port.function.routes_to(address) for port in observation.ports)

@@ -1,6 +1,6 @@
 """Read a function again that the kernel has added, but that did not respond when the fabric looked.
 
-In mode protect nothing else would: pciehp has done its work, and the slot waits for the fabric to find its card.
+Nothing else would: pciehp has done its work, and the other services wait for the fabric to find the card.
 """
 
 import asyncio

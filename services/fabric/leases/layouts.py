@@ -140,19 +140,23 @@ async def _read_fixed_fields(function: Function) -> dict[str, int]:
 # --- Before the restore ---
 
 
-async def forget_moved_functions(state: FabricState, lease: Lease) -> None:
-    """Drop the saved registers of each function to which the kernel has given other addresses since they were saved.
-
-    A driver's probe may resize and move a BAR, also under a lease that has to restore the function a second time.
-    """
+async def list_moved_functions(state: FabricState, lease: Lease) -> list[tuple[SavedFunction, FunctionSnapshot]]:
+    """Return the functions to which the kernel has given other addresses since they were saved, as a probe may."""
+    moved = []
     for saved in lease.functions:
         snapshot = state.snapshot_of(saved.address)
-        if snapshot is None or not saved.registers or not saved.bar_starts:
-            continue
-        resources: Resources = await QueryResources(saved.address)
-        if resources.inode == saved.inode and list_starts(resources) != saved.bar_starts:
-            await PersistEntry(FunctionsUpdated(updated=(replace(snapshot, registers=()),)), sync=False)
-            lease = await store_functions(lease, (replace(saved, registers=()),))
+        if snapshot is not None and saved.registers and saved.bar_starts:
+            resources: Resources = await QueryResources(saved.address)
+            if resources.inode == saved.inode and list_starts(resources) != saved.bar_starts:
+                moved.append((saved, snapshot))
+    return moved
+
+
+async def forget_moved_functions(state: FabricState, lease: Lease) -> None:
+    """Drop the saved registers of those functions, because a lease may have to restore one a second time."""
+    for saved, snapshot in await list_moved_functions(state, lease):
+        await PersistEntry(FunctionsUpdated(updated=(replace(snapshot, registers=()),)), sync=False)
+        lease = await store_functions(lease, (replace(saved, registers=()),))
 
 
 async def check_card(state: FabricState, lease: Lease, addresses: Collection[Address]) -> CheckedCard:

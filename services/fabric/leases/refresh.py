@@ -129,8 +129,8 @@ async def rescan_functions(
 ) -> FabricState | None:
     """Enumerate again, and update the snapshots. Return the new state, or None if no function responds at all.
 
-    With `changed`, only the subtree of that function is read, unless it is neither known nor below a root port. In mode
-    protect, `unread` receives the functions that the kernel lists, but whose snapshots could not be taken. The
+    With `changed`, only the subtree of that function is read, unless it is neither known nor below a root port. On a
+    real host, `unread` receives the functions that the kernel lists, but whose snapshots could not be taken. The
     functions `driven` get a stand-in even if their link is down.
     """
     root = None if changed is None else _find_subtree_root(state, changed)
@@ -154,6 +154,11 @@ async def rescan_functions(
             unread |= listed - (responding - unsettled) - state.list_reserved_functions()
         # One that pciehp has removed is gone, also below a contained port or during the kernel's recovery.
         hidden = frozenset(address for address in hidden if address in listed or _is_masked(state, address))
+    elif state.topology.has_kernel and unread is not None:
+        silent = (
+            enumeration.unresponsive_functions | enumeration.not_ready_functions
+        ) - state.list_reserved_functions()
+        unread |= {address for address in silent if state.topology.find(address) is None}
     snapshots = merge_enumeration(state, discovered, hidden, scanned, enumeration.snapshots)
     snapshots = await _add_stand_ins(state, snapshots, enumeration, driven)
     if root is not None:

@@ -21,7 +21,7 @@ _NO_KEY: Final = "requires a key; run as root"
 _DENIED: Final = "Permission denied"
 # The unprivileged user's commands, each with its exit code and a part of its output.
 UNPRIVILEGED_COMMANDS: Final = {
-    "holdfast check": (ExitCode.USAGE, "`lspci -xxxx` as root"),
+    "holdfast check": (ExitCode.USAGE, "run as root"),
     "holdfast status": (ExitCode.UNTRUSTED, _NO_KEY),
     f"holdfast reset {CARD_1} --yes": (ExitCode.UNTRUSTED, _NO_KEY),
     f"holdfast hold {CARD_1} -- true": (ExitCode.UNTRUSTED, _NO_KEY),

@@ -121,7 +121,8 @@ def read_ledger(ledger: Path, *, may_cache: bool = False) -> tuple[LeaseList | N
     except FileNotFoundError:
         return None, ()
     except OSError as error:
-        return None, (make_unknown(ledger, _LEDGER_CHECK, f"cannot read the ledger ({error.strerror})", "run as root"),)
+        hint = "; run as root" if isinstance(error, PermissionError) else ""  # the summary line shows no advice
+        return None, (make_unknown(ledger, _LEDGER_CHECK, f"cannot read the ledger ({error.strerror}){hint}"),)
     except subprocess.TimeoutExpired:
         return None, (
             make_unknown(ledger, _LEDGER_CHECK, f"cannot read the ledger within the limit of {_LEDGER_TIMEOUT_S:g} s"),

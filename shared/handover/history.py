@@ -151,7 +151,7 @@ class CardHistory(NamedTuple):
     @property
     def needs_fast_poll(self) -> bool:
         """Whether to read the port every `ABSENT_POLL_S` (rules 3 and 9)."""
-        if self.hold.is_long or (self.hold.held_s and self.symptom is Symptom.HELD_DOWN):
+        if self.hold.held_s:  # until the link is seen, or the next containment would add to this one
             return True
         if not _is_busy(self.conditions.recovery):
             return False

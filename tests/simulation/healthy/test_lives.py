@@ -30,6 +30,7 @@ SEEDS_BY_PORT = {
     "presence that is still late when the drive works": 42000495,
     "reset by the driver as a hand-over begins": 42000623,
     "reset by the driver as a slow link returns": 43000204,
+    "slow link between two containments": 44001053,
     "events in two slots while hotplug stops": 9500124,
 }
 

@@ -33,6 +33,7 @@ from holdfast.shared.runtime import timeouts
 from .life import ACCELERATOR, ERRORS, NIC, Happening, Kind
 
 _LINK_TIMEOUT_S = 2.0  # pcie_wait_for_link_delay() waits 1 s, and pcie_failed_link_retrain() another
+_NIC_PAUSE_S = 2.5  # between two resets; hotplug may miss a shorter one (docs/limits.md)
 _INITIALIZATION_S = 0.3  # of a card by its driver, as in the kernel model
 _MAX_WAIT_S = 100.0
 _SAMPLE_S = 0.05
@@ -174,7 +175,7 @@ class HealthyRun(KernelModeRun):
                 card.set_up()
             case Kind.DRIVER_RESET:
                 await self._kernel.spawn_thread(self._reset_by_driver(card, action.share))
-                await asyncio.sleep(_INITIALIZATION_S)
+                await asyncio.sleep(_NIC_PAUSE_S if card.driver == NIC else _INITIALIZATION_S)
             case Kind.HOLD:
                 await self._request(port, operation="hold", target=port, drivers=HoldDriverPolicy.KEEP)
             case Kind.RESET:

@@ -270,6 +270,7 @@ def _compare_device_with_card(
     elif device.link_change_ignored_by_pciehp:
         return
     elif device.function.spec.serial_number != card.spec.serial_number:
-        yield f"P4: {card.address} was swapped, but the kernel still has the old device"
+        if not device.was_contained_when_new:  # pciehp alone ignores that swap too
+            yield f"P4: {card.address} was swapped, but the kernel still has the old device"
     elif kernel.devices.has_lost_bars(device) and not device.recovery_failed:
         yield f"P4: {card.address} was reset, but the kernel has not configured it again"

@@ -34,6 +34,7 @@ _SAVED_COMMON_REGISTERS: Final = (
 _NOWHERE: Final = Placement(None)
 _VENDOR_WITH_OWN_RESET: Final = 0x1425  # Chelsio (pci_dev_reset_methods)
 _IDS_WITHOUT_FLR: Final = (0x1022, 0x7901)  # quirk_no_flr
+_NEW_FOR_S: Final = 1.5
 _BAR_MOVE_BIT: Final = 0x8_0000  # half of the smallest bridge window
 _SUSPEND_INTERVAL_S: Final = 1.0
 
@@ -56,6 +57,8 @@ class KernelPciDevice:
     is_stopped: bool = False  # its driver was notified of a fatal error, and has neither resumed nor been restarted
     was_left_waiting: bool = False  # its driver was notified of a non-fatal error, and the recovery has failed
     was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
+    added_at: float = -inf
+    was_contained_when_new: bool = False  # so soon after `added_at` that no service may have read its serial number
     was_recovered: bool = False  # a recovery by the kernel has reset it, or tried to
     recovery_failed: bool = False
     contained_at: float = inf  # of a port that would hide the swap of a drive: the start of its last containment
@@ -373,6 +376,7 @@ class KernelDeviceList:
                     self.bind_count_by_address[address] += 1
                 inode = next(self._inodes)
                 new = KernelPciDevice(function, hot_added=True, inode=inode, resources=self.list_resources(function))
+                new.added_at = asyncio.get_running_loop().time()
                 added.append(self.by_address.setdefault(address, new))
                 self.on_added(added[-1])
                 found = describe_enumeration(function.spec.vendor, function.spec.device, new.class_code)
@@ -405,6 +409,8 @@ class KernelDeviceList:
         is_hidden = self.has_drive_in_bay(port.address) or (has_drive and slot and not slot.out_of_band_presence)
         port.contained_at = asyncio.get_running_loop().time() if is_hidden else inf
         port.released_at = inf
+        for device in self.devices_below(port.address):
+            device.was_contained_when_new |= asyncio.get_running_loop().time() - device.added_at < _NEW_FOR_S
 
     async def remove_device(self, top: KernelPciDevice, *, by_holdfast: bool) -> None:
         """Remove a device and all below it, children first. Each waits for its driver's running callback."""

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.recovery._close import _enable_postponed_slots
+from holdfast.shared.recovery._close import _enable_slots_with_pciehp
 from tests.effect_runner import run_logic
 from tests.unit.fabric.fake_hardware import CARD, DOWN, ENABLES, SLOT_CONTROL
 
@@ -21,6 +21,6 @@ def test_only_lost_enables_are_set(before, after):
     hardware.set(DOWN, SLOT_CONTROL, before)
     lease = msgspec.structs.replace(hardware.lease(), awaited_unbinds=(CARD,))
 
-    run_logic(_enable_postponed_slots(lease, hardware.topology), hardware.handle_effect)
+    run_logic(_enable_slots_with_pciehp(lease, hardware.topology, stale=()), hardware.handle_effect)
 
     assert hardware.get(DOWN, SLOT_CONTROL) == after

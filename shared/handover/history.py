@@ -51,6 +51,7 @@ class _Absence(NamedTuple):
     observed_s: float = 0.0
     empty_releases: int = 0  # how often the slot has been found empty after a recovery released its link
     first_recovery_id: str = ""
+    has_recovery_ended: bool = False
 
 
 class _Hold(NamedTuple):
@@ -194,7 +195,8 @@ class CardHistory(NamedTuple):
             suspect_s = gap_s if self.verdict.removes_card and verdict.removes_card else 0.0
             outage = self._extend_outage(reading, suspect_s, now)
         # A driver may reset its accelerator as soon as a recovery has ended, before any reading has shown the link.
-        may_have_missed_link |= row.name == "K6" and self.conditions.recovery is Recovery.RUNNING
+        # Only the first end counts, because a driver that accesses a pulled card can cause recoveries without end.
+        may_have_missed_link |= row.name == "K6" and absence.has_recovery_ended and not self.absence.has_recovery_ended
         if may_have_missed_link and reading.symptom is Symptom.ABSENT:
             outage = outage._replace(symptom_s=0.0)
 
@@ -264,10 +266,12 @@ class CardHistory(NamedTuple):
         is_released = self.symptom is Symptom.HELD_DOWN and reading.symptom is Symptom.ABSENT
         if is_released and _is_busy(reading.recovery):
             empty_releases += 1
+        has_ended = self.conditions.recovery is Recovery.RUNNING and not _is_busy(reading.recovery)
         return _Absence(
             observed_s=self.absence.observed_s + gap_s,
             empty_releases=empty_releases,
             first_recovery_id=self.absence.first_recovery_id or reading.recovery_id,
+            has_recovery_ended=self.absence.has_recovery_ended or has_ended,
         )
 
     def _extend_unready_s(self, reading: CardReading, gap_s: float) -> float:

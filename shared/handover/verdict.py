@@ -17,7 +17,7 @@ A row describes one reading. These rules are about a series of readings, and `Ca
    a recovery that may be at another port.
 2. Only observed time counts. A stall of the observer counts as `MAX_GAP_S`. But during a recovery it restarts the
    delay of an absent card, because it may have hidden the link-up between that recovery and the next.
-   The end of a recovery restarts the delay of row K6 likewise.
+   The end of a recovery restarts the delay of row K6 likewise, but only once until the link or presence is seen.
 3. For the same reason, a port that has been found empty during a recovery is read every `ABSENT_POLL_S`.
 4. A card that keeps changing between symptoms has failed `FLAPPING_S` after the delay of its present one.
 5. A card is not declared failed or swapped within `SETTLE_S` of any recovery.

@@ -1,6 +1,10 @@
 """After how many readings a card's verdict is final."""
 
+from itertools import cycle, islice
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from holdfast.shared.handover import verdict
 from holdfast.shared.handover.history import CardHistory
@@ -177,6 +181,13 @@ def test_p8_a_card_has_left_if_four_releases_in_a_row_find_nothing(observer, rec
     assert observer.watch(EMPTY_AND_CONTAINED, 2, recovery=recovery) is None
     assert observer.watch(ABSENT, recovery=recovery) == 0
     assert (observer.history.verdict, observer.history.is_certain) == (CardVerdict.LEFT, True)
+
+
+@given(kind=st.sampled_from(CardKind), pattern=st.lists(st.sampled_from(Recovery), min_size=1, max_size=20))
+def test_p8_no_pattern_of_recoveries_keeps_the_card_of_an_empty_slot(kind, pattern):
+    observer = Observer()
+    recoveries = islice(cycle(pattern), round(2 * verdict.LINK_RECOVERY_S / INTERVAL_S) + 1)
+    assert any(observer.watch(ABSENT, INTERVAL_S, kind=kind, recovery=item) is not None for item in recoveries)
 
 
 def test_p3_releases_that_are_too_quick_to_have_failed_remove_no_card(observer):

@@ -143,12 +143,14 @@ class KernelModeRun(SimulationRun):
             return True
         if inject.what is Injection.DPC and not self._kernel.devices.read_register(inject.target, DPC_CONTROL):
             return False  # a reset has disabled DPC, and only the firmware may enable it
+        is_recovering = not self._kernel.recovery.is_idle
         with self._racing_with_writes(inject.target, _RACE_WINDOW_S):
             try:
                 self._host.inject(inject)
             except InvalidHardwareError:
                 return False
         for device in self._kernel.devices.devices_below(inject.target):
+            device.is_in_first_recovery &= is_recovering or device.was_disturbed
             device.was_disturbed |= inject.what in _DISRUPTIVE_INJECTIONS
         return True
 
@@ -158,7 +160,7 @@ class KernelModeRun(SimulationRun):
     async def _perform_request(self, action: OperatorRequest) -> None:
         """Carry out a request. A link that a tool drops counts as a disturbance only if its hold was lost."""
         if action.operation == "power_off":
-            self._kernel.switched_off.add(action.target)
+            self._kernel.switched_off.setdefault(action.target, []).append(self.loop.now)
         if action.operation != "hold":
             await super()._perform_request(action)
             return

@@ -209,7 +209,8 @@ class SimulationRun:
         """Return the violations of the rules for results, on a host that has settled."""
         deadline = self.loop.now + _SETTLE_TIMEOUT_S  # a restarted coordinator may have yet to publish a result
         stored = self._stored_events()
-        lost = {self._decode_event(data).lease for key, data in self._archived_events.items() if key not in stored}
+        lost_events = (self._decode_event(data) for key, data in self._archived_events.items() if key not in stored)
+        lost = {event.lease for event in lost_events if event.what is EventType.RECOVERY_STARTED}
         while any(check_one_result_each(self._list_history(), lost)) and self.loop.now < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
         registry = (await self._read_host_state()).registry

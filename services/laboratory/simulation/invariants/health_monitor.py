@@ -146,12 +146,12 @@ class HealthMonitor:
             # pciehp has stopped waiting for a recovery that is still queued, and a lease explains the card's absence.
             is_removed = self._find_device(function) is None and _is_leased(self._paths[function], reading)
             # If the log has lost the start of a recovery, nothing shows that a restored card still awaits its driver.
-            is_unlogged = self._is_recovering_after_log_wrapped()
+            is_unlogged = self._is_recovering_after_log_wrapped(function)
             if is_leased or is_unlogged or (drivers is not None and (is_removed or function in drivers.recovering)):
                 self._failed.pop(function, None)
 
-    def _is_recovering_after_log_wrapped(self) -> bool:
-        if self._kernel is None or self._kernel.recovery.is_idle:
+    def _is_recovering_after_log_wrapped(self, function: Address) -> bool:
+        if self._kernel is None or not self._kernel.recovery.is_any_recovering(tuple(map(str, self._paths[function]))):
             return False
         log = self._kernel.devices.messages.kmsg
         return log.count > len(log.messages)

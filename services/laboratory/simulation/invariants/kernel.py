@@ -154,7 +154,8 @@ def check_no_needless_removal(kernel: SimulatedKernel) -> Iterator[str]:
             for other_at, other in kernel.devices.justified_removals
             if other.address != device.address
         )
-        is_switched_off = not kernel.switched_off.isdisjoint(above.address for above in path)
+        requests = (asked_at for above in path for asked_at in kernel.switched_off.get(above.address, ()))
+        is_switched_off = any(0 <= at - asked_at < _CARD_REMOVAL_S for asked_at in requests)
         if by_holdfast and not (left_with_another or is_switched_off):
             yield f"P4: {description}, although nothing had changed since it was added"
 
@@ -270,7 +271,7 @@ def _compare_device_with_card(
     elif device.link_change_ignored_by_pciehp:
         return
     elif device.function.spec.serial_number != card.spec.serial_number:
-        if not device.was_contained_when_new:  # pciehp alone ignores that swap too
+        if not device.is_in_first_recovery:  # pciehp alone ignores that swap too
             yield f"P4: {card.address} was swapped, but the kernel still has the old device"
     elif kernel.devices.has_lost_bars(device) and not device.recovery_failed:
         yield f"P4: {card.address} was reset, but the kernel has not configured it again"

@@ -58,7 +58,9 @@ class KernelPciDevice:
     was_left_waiting: bool = False  # its driver was notified of a non-fatal error, and the recovery has failed
     was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
     added_at: float = -inf
-    was_contained_when_new: bool = False  # so soon after `added_at` that no service may have read its serial number
+    # It was contained so soon after `added_at` that no service may have read its serial number. This ends with that
+    # recovery, unless the card was disturbed during it.
+    is_in_first_recovery: bool = False
     was_recovered: bool = False  # a recovery by the kernel has reset it, or tried to
     recovery_failed: bool = False
     contained_at: float = inf  # of a port that would hide the swap of a drive: the start of its last containment
@@ -410,7 +412,7 @@ class KernelDeviceList:
         port.contained_at = asyncio.get_running_loop().time() if is_hidden else inf
         port.released_at = inf
         for device in self.devices_below(port.address):
-            device.was_contained_when_new |= asyncio.get_running_loop().time() - device.added_at < _NEW_FOR_S
+            device.is_in_first_recovery |= asyncio.get_running_loop().time() - device.added_at < _NEW_FOR_S
 
     async def remove_device(self, top: KernelPciDevice, *, by_holdfast: bool) -> None:
         """Remove a device and all below it, children first. Each waits for its driver's running callback."""

@@ -77,7 +77,7 @@ class SimulatedKernel:
         self.driver_core = DriverCoreModel(self.devices, self.slots)
         self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
         self.uses: list[Use] = []
-        self.switched_off: set[Address] = set()  # for the checker: an operator has asked to power these slots off
+        self.switched_off: dict[Address, list[float]] = {}  # for the checker: when a slot's power-off was requested
         self.on_step: Callable[[str], None] = lambda _: None  # called before each driver call
         self.cards: tuple[Card, ...] = ()  # the stored list
         self.state_files: dict[str, bytes] = {}  # its other files there

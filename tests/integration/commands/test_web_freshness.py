@@ -1,7 +1,6 @@
 """The web UI is never confidently out of date, and each of its messages ends with its cause."""
 
 import asyncio
-import contextlib
 import os
 import signal
 import time
@@ -13,7 +12,15 @@ from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.examples import DATA_DIRECTORY
 from tests import topologies
 from tests.browser import chromium, needs_chromium
-from tests.integration.commands.web_console import MARKUP, count_of, port, port_row, start_console, text_of
+from tests.integration.commands.web_console import (
+    MARKUP,
+    count_of,
+    delayed_nats,
+    port,
+    port_row,
+    start_console,
+    text_of,
+)
 from tests.large_host.stack import read_cpu_s
 from tests.simulated import on_processes
 
@@ -36,27 +43,6 @@ async def console(tmp_path, tab):
         await started.open()
         await started.wait_banner("healthy")
         yield started
-
-
-@contextlib.asynccontextmanager
-async def delayed_nats(console, delay_s):
-    """Connect the web UI to NATS through a relay that delays all data in each direction."""
-    host, _, number = console.bench.stack.url.removeprefix("nats://").rpartition(":")
-
-    async def copy(reader, writer):
-        with contextlib.suppress(ConnectionError), contextlib.closing(writer):
-            while data := await reader.read(1 << 16):
-                asyncio.get_running_loop().call_later(delay_s, writer.write, data)
-
-    async def relay(reader, writer):
-        server_reader, server_writer = await asyncio.open_connection(host, int(number))
-        await asyncio.gather(copy(reader, server_writer), copy(server_reader, writer))
-
-    with contextlib.closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as server:
-        await console.stop_server()
-        await console.restart_server(HOLDFAST_NATS_URL=f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}")
-        yield
-        await console.stop_server()
 
 
 async def hang_and_cure(console):

@@ -1,15 +1,27 @@
 """In the web UI, the lists, the timeline, the findings, the buttons and the URL follow from one selection."""
 
+import asyncio
 import json
 import random
 
 import pytest
 import pytest_asyncio
 
+from holdfast.services.page.port_rows import build_port_rows
+from holdfast.shared.client import Session, read_host
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.protocol.events import EventType
-from tests.browser import chromium, needs_chromium
-from tests.integration.commands.web_console import count_of, is_uncovered, port_row, start_console, text_of, texts_of
+from holdfast.shared.settings.target import BusTarget
+from tests.browser import TIMEOUT_S, chromium, needs_chromium
+from tests.integration.commands.web_console import (
+    count_of,
+    delayed_nats,
+    is_uncovered,
+    port_row,
+    start_console,
+    text_of,
+    texts_of,
+)
 from tests.simulated import on_processes
 
 pytestmark = [on_processes("module"), needs_chromium]
@@ -303,6 +315,7 @@ VIEW = (
     "[...box.querySelectorAll('h2, h3, #timeline-note')].map((item) => item.textContent)), "
     "[...document.querySelectorAll('#host-view input, #host-view select')].map((box) => [box.value, box.checked])])"
 )
+PORT_ROWS = "import('/state.js').then((state) => state.listPorts('lab'))"
 FILTERS = {
     "#port-filter": ["", "", "nvme", "slot 4"],
     "#event-filter": ["", "", "kept", "a&b?c/d"],
@@ -316,8 +329,7 @@ async def press_and_check_target(console, rng):
     if not (labels := [label for label in await tab.evaluate(BUTTONS) if "Link down" not in label]):
         return
     name = (await tab.evaluate(text_of("#simulator-title"))).removeprefix("Try it: ").partition(",")[0]
-    ports = await tab.evaluate("import('/state.js').then((state) => state.listPorts('lab'))")
-    (port,) = [row for row in ports if name in {f"Slot {row['slot']}", f"Port {row['port']}"}]
+    (port,) = [row for row in await tab.evaluate(PORT_ROWS) if name in {f"Slot {row['slot']}", f"Port {row['port']}"}]
     await console.press(rng.choice(labels))
     await tab.evaluate("new Promise(requestAnimationFrame)")  # until then, the previous result is shown
     output = await tab.wait_until(OUTPUT)
@@ -326,16 +338,46 @@ async def press_and_check_target(console, rng):
     assert f" at {name}: done" in await tab.evaluate(RESULT)
 
 
+async def shows_idle_host(console):
+    """Return whether the host has no lease, and the page's rows say the same as a new reading of it."""
+    bench = console.bench
+    reading = await read_host(Session(bench.bus, BusTarget(bench.stack.url, bench.host)))
+    rows = build_port_rows(reading.host, reading.assess().ports, {})
+    shown = {
+        row["port"]: (row["lease"], row["health"], *row["buttons"]) for row in await console.tab.evaluate(PORT_ROWS)
+    }
+    return not reading.leases.leases and shown == {port: (None, row.health, *row.buttons) for port, row in rows.items()}
+
+
 async def wait_until_settled(console):
-    """Return the view once the host is idle, and the page has not changed for a second."""
-    while True:
-        mark = console.bench.mark()
-        before = await console.tab.evaluate(VIEW)
-        await console.tab.evaluate("new Promise((done) => setTimeout(done, 1000))")
-        # After a pull, the host has no lease for a moment between the recovery and the removal.
-        is_idle = not (await console.bench.leases()).leases and console.bench.mark() == mark
-        if is_idle and before == await console.tab.evaluate(VIEW):
-            return before
+    """Return the view once it shows the idle host, and neither has changed for a second.
+
+    The second alone is not enough: after a slow reading, the web UI pauses for longer than that.
+    """
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            mark = console.bench.mark()
+            if not await shows_idle_host(console):
+                await asyncio.sleep(0.2)
+                continue
+            before = await console.tab.evaluate(VIEW)
+            # After a pull, the host has no lease for a moment between the recovery and the removal.
+            await console.tab.evaluate("new Promise((done) => setTimeout(done, 1000))")
+            is_idle = not (await console.bench.leases()).leases and console.bench.mark() == mark
+            if is_idle and before == await console.tab.evaluate(VIEW):
+                return before
+
+
+async def test_a_pull_is_shown_although_readings_are_slow(console):
+    async with delayed_nats(console, 0.04):
+        await select_port(console, SLOT_41)
+        await console.press("Pull the card")
+        await console.bench.wait_event(EventType.DEVICE_REMOVED)
+        await wait_until_settled(console)
+        assert await console.tab.evaluate(f"[{TARGET}, {texts_of('#buttons button')}]") == [
+            "Try it: Slot 41",
+            ["Insert the card"],
+        ]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(1, 8))])

@@ -1,5 +1,6 @@
 """A browser tab on the web UI, and JavaScript expressions that read it."""
 
+import asyncio
 import contextlib
 import json
 import os
@@ -105,3 +106,24 @@ async def start_console(topology, directory, tab, hosts="lab", storm_recoveries=
     ) as bench:
         line = await (await bench.stack.spawn(WEB_UI_PROCESS)).wait_ready(READY_TIMEOUT_S)
         yield Console(bench, tab, json.loads(line)["url"])
+
+
+@contextlib.asynccontextmanager
+async def delayed_nats(console, delay_s):
+    """Connect the web UI to NATS through a relay that delays all data in each direction."""
+    host, _, number = console.bench.stack.url.removeprefix("nats://").rpartition(":")
+
+    async def copy(reader, writer):
+        with contextlib.suppress(ConnectionError), contextlib.closing(writer):
+            while data := await reader.read(1 << 16):
+                asyncio.get_running_loop().call_later(delay_s, writer.write, data)
+
+    async def relay(reader, writer):
+        server_reader, server_writer = await asyncio.open_connection(host, int(number))
+        await asyncio.gather(copy(reader, server_writer), copy(server_reader, writer))
+
+    with contextlib.closing(await asyncio.start_server(relay, "127.0.0.1", 0)) as server:
+        await console.stop_server()
+        await console.restart_server(HOLDFAST_NATS_URL=f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        yield
+        await console.stop_server()

@@ -125,6 +125,16 @@ async def test_a_result_names_its_port_and_outlasts_the_selection(console):
     assert f"holdfast hold {SLOT_2}" in await console.tab.evaluate(OUTPUT)
 
 
+async def test_a_press_at_the_selected_port_shows_in_the_next_frame(console):
+    button = "document.querySelector('#buttons [name=hold]')"
+    await select_port(console, SLOT_2)
+    await wait_until_settled(console)
+    await console.tab.wait_until(f"!{button}.disabled")
+    shown = f"{button}.click(), new Promise(requestAnimationFrame).then(() => [{button}.disabled, {RESULT}])"
+    assert await console.tab.evaluate(shown) == [True, "Link down, held at Slot 2: running…"]
+    await console.tab.wait_until(OUTPUT)
+
+
 async def test_reset_cures_a_hung_card_and_shows_each_step(console):
     await console.bench.inject("hang", "03:00.0", reason="all_ones")
     await select_port(console, SLOT_1)

@@ -124,7 +124,7 @@ async function run(command) {
   const press = { ...command, startedAt: performance.now() };
   presses = [...presses.filter((other) => !other.result), press];
   select(urlOf(command.host, command.port));
-  requestRender(); // the port may be selected already
+  requestRender(); // `select` requests no render if the port is already selected
   try {
     const headers = { "X-Holdfast-Token": server.token, "Content-Type": "application/json" };
     const { body } = await request("/press", TIMEOUT_S, { method: "POST", body: JSON.stringify(command), headers });

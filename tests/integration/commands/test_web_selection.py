@@ -349,20 +349,22 @@ async def press_and_check_target(console, rng):
 
 
 async def shows_idle_host(console):
-    """Return whether the host has no lease, and the page's rows say the same as a new reading of it."""
+    """Return whether the host has no lease, and the web UI's port rows match a new reading of the host."""
     bench = console.bench
     reading = await read_host(Session(bench.bus, BusTarget(bench.stack.url, bench.host)))
-    rows = build_port_rows(reading.host, reading.assess().ports, {})
-    shown = {
-        row["port"]: (row["lease"], row["health"], *row["buttons"]) for row in await console.tab.evaluate(PORT_ROWS)
-    }
-    return not reading.leases.leases and shown == {port: (None, row.health, *row.buttons) for port, row in rows.items()}
+    shown_rows = await console.tab.evaluate(PORT_ROWS)
+    if reading.leases.leases or any(row["lease"] for row in shown_rows):
+        return False
+    expected_rows = build_port_rows(reading.host, reading.assess().ports, opened_at={})
+    expected = {port: (row.health, list(row.buttons)) for port, row in expected_rows.items()}
+    shown = {row["port"]: (row["health"], row["buttons"]) for row in shown_rows}
+    return shown == expected
 
 
 async def wait_until_settled(console):
     """Return the view once it shows the idle host, and neither has changed for a second.
 
-    The second alone is not enough: after a slow reading, the web UI pauses for longer than that.
+    An unchanged view may still be stale: after a slow reading, the web UI pauses for more than a second.
     """
     async with asyncio.timeout(TIMEOUT_S):
         while True:

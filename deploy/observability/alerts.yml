@@ -115,6 +115,8 @@ groups:
 
       # NATS stores nothing for a service that is connected, or several services are running and none is connected. The
       # web UI does not count, because it may use a hub.
+      # A full disk restarts NATS before any service reports the disk, and both alerts fire at their second evaluation.
+      # A new disk alert therefore restarts this delay, but at most once a minute, because that alert may never fire.
       - alert: HoldfastCannotRecover
         expr: |
           (
@@ -129,6 +131,10 @@ groups:
           )
           and on (host) (holdfast:target_host unless on (instance) (holdfast:target_outage or holdfast_pcie_health))
           unless on (host) max_over_time(ALERTS{alertname="HoldfastDiskFault", alertstate="firing"}[1m])
+          unless on (host) (
+            ALERTS{alertname="HoldfastDiskFault"}
+            unless on (host) max_over_time(ALERTS{alertname="HoldfastDiskFault"}[1m] offset 1s)
+          )
         for: 5s
         labels: {severity: critical, component: NATS}
         annotations:

@@ -683,6 +683,37 @@ tests:
         exp_samples:
           - {labels: '{alertname="HoldfastDiskFault",host="a"}', value: 1}
 
+  - name: the restart of NATS shows before the full disk, and NATS still stores nothing when the disk has room
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_disk_fault{instance="a:9468",service="fabric",host="a",component="ledger"}', values: "0x4 1x22 0x43"}
+      - {series: 'holdfast_bus_connected{instance="a:9468",service="fabric"}', values: "1x3 0 1x66"}
+      - {series: 'holdfast_bus_connected{instance="a:9468",service="aer"}', values: "1x3 0 1x66"}
+      - {series: 'holdfast_health{instance="a:9468",service="aer",host="a",component="NATS",state="healthy"}', values: "1x3 0x67"}
+      - {series: 'holdfast_health{instance="a:9468",service="aer",host="a",component="NATS",state="failed"}', values: "0x3 1x67"}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="HoldfastDiskFault",host="a"}', value: 1}
+      - expr: *fired
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="HoldfastDiskFault",host="a"}', value: 1}
+          - {labels: '{alertname="HoldfastCannotRecover",host="a",component="NATS"}', value: 1}
+
+  - name: a disk alert that is pending again and again does not hide that NATS stores nothing
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_disk_fault{instance="a:9468",service="fabric",host="a",component="ledger"}', values: "0 1 0 1 0 1 0 1 0 1 0 1 0"}
+      - {series: 'holdfast_health{instance="a:9468",service="aer",host="a",component="NATS",state="healthy"}', values: "0x12"}
+      - {series: 'holdfast_health{instance="a:9468",service="aer",host="a",component="NATS",state="failed"}', values: "1x12"}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="HoldfastCannotRecover",host="a",component="NATS"}', value: 1}
+
   - name: the coordinator is down during a recovery
     interval: 5s
     input_series:

@@ -116,7 +116,8 @@ groups:
       # NATS stores nothing for a service that is connected, or several services are running and none is connected. The
       # web UI does not count, because it may use a hub.
       # A full disk restarts NATS before any service reports the disk, and both alerts fire at their second evaluation.
-      # A new disk alert therefore restarts this delay, but at most once a minute, because that alert may never fire.
+      # A pending disk alert therefore restarts this delay. It may never fire, so it does that at most once a minute, and
+      # only until this alert fires.
       - alert: HoldfastCannotRecover
         expr: |
           (
@@ -134,6 +135,7 @@ groups:
           unless on (host) (
             ALERTS{alertname="HoldfastDiskFault"}
             unless on (host) max_over_time(ALERTS{alertname="HoldfastDiskFault"}[1m] offset 1s)
+            unless on (host) ALERTS{alertname="HoldfastCannotRecover", severity="critical", component="NATS", alertstate="firing"}
           )
         for: 5s
         labels: {severity: critical, component: NATS}

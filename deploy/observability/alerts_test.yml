@@ -714,6 +714,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="HoldfastCannotRecover",host="a",component="NATS"}', value: 1}
 
+  - name: a pending disk alert does not interrupt the firing alert for NATS
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_disk_fault{instance="a:9468",service="fabric",host="a",component="ledger"}', values: "0x5 1 0x5"}
+      - {series: 'holdfast_health{instance="a:9468",service="aer",host="a",component="NATS",state="healthy"}', values: "0x12"}
+      - {series: 'holdfast_health{instance="a:9468",service="aer",host="a",component="NATS",state="failed"}', values: "1x12"}
+    promql_expr_test:
+      - expr: group by (alertname, alertstate) (ALERTS{severity="critical"})
+        eval_time: 30s
+        exp_samples:
+          - {labels: '{alertname="HoldfastDiskFault",alertstate="pending"}', value: 1}
+          - {labels: '{alertname="HoldfastCannotRecover",alertstate="firing"}', value: 1}
+
   - name: the coordinator is down during a recovery
     interval: 5s
     input_series:

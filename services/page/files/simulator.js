@@ -78,12 +78,14 @@ export function renderSimulator(selection) {
   renderResults(host);
 }
 
+function isRunning({ host, port, button }) {
+  return presses.some((press) => !press.result && press.host === host && press.port === port && press.button === button);
+}
+
 function renderButtons(host, port, card) {
   const hadFocus = byId("buttons").contains(document.activeElement);
   // During a lease the buttons keep their places, or a double click would press another one.
-  const mustWait = (button) =>
-    (Boolean(port.lease) && button !== "pull") ||
-    presses.some((press) => !press.result && press.button === button && press.host === host && press.port === port.port);
+  const mustWait = (button) => (Boolean(port.lease) && button !== "pull") || isRunning({ host, port: port.port, button });
   const models = (port?.buttons ?? []).map((button) => ({
     command: { host, button, port: port.port, card: card?.function ?? port.port },
     disabled: arePortsStale(host) || mustWait(button),
@@ -121,6 +123,7 @@ function buildResultModel({ host, port, button, result, output, hasFailed, start
 }
 
 async function run(command) {
+  if (isRunning(command)) return; // its button is disabled only in the next frame
   const press = { ...command, startedAt: performance.now() };
   presses = [...presses.filter((other) => !other.result), press];
   select(urlOf(command.host, command.port));

@@ -135,6 +135,15 @@ async def test_a_press_at_the_selected_port_shows_in_the_next_frame(console):
     await console.tab.wait_until(OUTPUT)
 
 
+async def test_two_clicks_before_the_next_frame_run_the_command_once(console):
+    button = "document.querySelector('#buttons [name=hold]')"
+    await select_port(console, SLOT_2)
+    await console.tab.wait_until(f"{button}?.disabled === false")
+    shown = f"{button}.click(), {button}.click(), new Promise(requestAnimationFrame).then(() => {RESULT})"
+    assert await console.tab.evaluate(shown) == "Link down, held at Slot 2: running…"
+    await console.tab.wait_until(OUTPUT)
+
+
 async def test_reset_cures_a_hung_card_and_shows_each_step(console):
     await console.bench.inject("hang", "03:00.0", reason="all_ones")
     await select_port(console, SLOT_1)

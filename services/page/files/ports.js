@@ -35,7 +35,8 @@ export function buildPortModels({ host, chosenPort }) {
   return flatten(null, 0);
 }
 
-const worstRank = (models) => Math.max(...models.map((model) => HEALTH_BEST_TO_WORST.indexOf(model.health)));
+// Stale rows keep their order. Otherwise a problem would drop out of sight between the readings of a large host.
+const worstRank = (models) => Math.max(...models.map((model) => HEALTH_BEST_TO_WORST.indexOf(model.lastHealth ?? model.health)));
 
 function buildPortModel(host, port, openLease) {
   const functions = [port.port, ...port.cards.map((card) => card.function)];
@@ -52,9 +53,9 @@ function buildPortModel(host, port, openLease) {
 }
 
 function staleStatus(port) {
-  const { label, reason } = currentStatus(port);
+  const { health, label, reason } = currentStatus(port);
   const last = `last seen: ${label.toLowerCase()}${port.health === "failed" ? ` (${reason})` : ""}`;
-  return { health: "unknown", style: "unknown", label: "Unknown", reason: last, link: "unknown" };
+  return { health: "unknown", lastHealth: health, style: "unknown", label: "Unknown", reason: last, link: "unknown" };
 }
 
 // Combine the last read of the port with the events since: a recovery may take less time than a read.

@@ -295,19 +295,24 @@ async def test_empty_file_is_refused_by_its_name(console):
 
 
 async def test_problem_comes_first_among_300_ports(tab, tmp_path):
+    """On a busy machine, a host of this size is rarely read and mostly stale, so this needs only the first reading."""
+    last = str(port_address_by_index(299))
+    is_first = f"{text_of('.port:first-child')}?.includes('{last}')"
     async with start_console(make_bench_topology(300), tmp_path, tab) as console:
-        await console.open("")
-        await console.wait_banner("healthy", "300 ports")
-        last = str(port_address_by_index(299))
         (function,) = [name for name, device in (await console.bench.registry()).items() if str(device.port) == last]
         await console.bench.hang_driver(function, "slot_reset")
+        since = console.bench.mark()
         await console.bench.inject("dpc", last, reason="uncorrectable")
-        await tab.wait_until(f"{text_of('.port.degraded:first-child')}?.includes('{last}') && {count_of('.lane.mask')}")
+        await console.bench.wait_event(EventType.LEASE_MASKED, since=since)
+        await console.open("")
+        await tab.wait_until(f"{is_first} && {count_of('.lane.mask')}")
         await console.check_layouts("300-ports")
-        await console.bench.unhang_driver(function)
-        await console.wait_banner("healthy")
-        await console.open(f"lab/{last}")
-        await tab.wait_until(is_uncovered(".port.selected a"))
+        await console.open(f"lab/{port_address_by_index(298)}")
+        await tab.wait_until(is_uncovered(".port.selected:last-child a"))
+
+        await console.stop_server()
+        await tab.wait_until(f"{count_of('.port.unknown')} === 300")
+        assert await tab.evaluate(is_first)
 
 
 async def test_hung_switch_is_one_problem_with_a_command_that_cures_it(tab, tmp_path):

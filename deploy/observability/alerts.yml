@@ -1,8 +1,9 @@
 # Alerts for Holdfast. Checked by `promtool check rules`, and by alerts_test.yml with `promtool test rules`.
 #
-# One cause fires one critical alert. A consequence is suppressed only while the alert of its cause is firing, and for a
-# minute afterwards, in which the services recover. So no fault is suppressed without a page. For that, a cause comes
-# earlier in this file and has a shorter `for` than its consequences: keep both orders.
+# One cause fires one critical alert. A consequence is suppressed while the alert of its cause is firing, and for a
+# minute afterwards, in which the services recover. A pending alert can only delay it, so no lasting fault is suppressed
+# without a page. A cause must come earlier in this file than its consequences, and must not fire later. Each `for` is
+# rounded up to whole evaluations, so 3s and 5s are the same delay.
 #
 # Routes match alerts by name, so a released name fires for every input for which it once did. While its critical rule
 # is suppressed or pending, it fires as a warning. tests/releases/test_alerts.py compares the releases.
@@ -115,9 +116,9 @@ groups:
 
       # NATS stores nothing for a service that is connected, or several services are running and none is connected. The
       # web UI does not count, because it may use a hub.
-      # A full disk restarts NATS before any service reports the disk, and both alerts fire at their second evaluation.
-      # A pending disk alert therefore restarts this delay. It may never fire, so it does that at most once a minute, and
-      # only until this alert fires.
+      # On a full disk, NATS is restarted before any service reports the disk fault, so this alert could fire first.
+      # A pending HoldfastDiskFault therefore resets this alert's delay. The disk fault may be brief, so the delay is
+      # reset at most once a minute, and never after this alert has fired.
       - alert: HoldfastCannotRecover
         expr: |
           (

@@ -38,39 +38,36 @@ def is_simulated(test: pytest.Item) -> bool:
     return marker is not None and SIMULATED in marker.kwargs.get("loop_factories", ())
 
 
-class ExactLoop(SimulatedLoop):
+class _CheckedLoop(SimulatedLoop):
+    """A loop that fails its test if anything has crashed in it. A test that causes crashes calls `take_crashes`."""
+
+    def close(self) -> None:
+        crashes = self.take_crashes()
+        super().close()
+        assert not crashes, "\n".join(crashes)
+
+
+class ExactLoop(_CheckedLoop):
     """An event loop whose clock advances only when idle, so that timeouts are exact to the microsecond."""
 
     def __init__(self) -> None:
         super().__init__(step_s=0.0)
 
 
-class TestLoop(SimulatedLoop):
+class TestLoop(_CheckedLoop):
     """The event loop of one test. While it runs, wall clock, random IDs, logs and command output are simulated."""
 
     __test__ = False
 
     def __init__(self) -> None:
         super().__init__(_SEED)
-        self._errors: list[str] = []  # that services logged
         self._ids = random.Random(_SEED)  # noqa: S311 - to repeat a run
 
     def run_forever(self) -> None:
         with simulation_environment(self, self._ids, self._on_log_line), capture_command_output():
             super().run_forever()
 
-    @property
-    def crashed(self) -> list[str]:
-        """The crashes and broken hardware rules so far. No event shows them."""
-        return self.crashes + [line for line in self._errors if fails_run(line)]
-
-    def take_crashes(self) -> list[str]:
-        """Return the crashes so far and forget them, for a test that has caused them on purpose."""
-        crashed = self.crashed
-        self.crashes.clear()
-        self._errors.clear()
-        return crashed
-
     def _on_log_line(self, name: str, line: str) -> None:
-        self._errors.append(f"{name}: {line}")
-        print(self._errors[-1])  # noqa: T201 - captured by pytest, which shows it when the test fails
+        print(f"{name}: {line}")  # noqa: T201 - captured by pytest, which shows it when the test fails
+        if fails_run(line):
+            self.record_crash(self.current_node, f"{name}: {line}")

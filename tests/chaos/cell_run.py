@@ -167,7 +167,7 @@ async def check_invariants(bench: ChaosBench, since: int) -> None:
 
 async def p13_true_results(bench: ChaosBench, since: int) -> None:
     """Assert that each operation gets one result, which is true, and that the drivers are told of every reset."""
-    violations: list[str] = []
+    violations: list[object] = []
 
     async def is_true() -> bool | None:
         events = bench.events(since=since)

@@ -35,7 +35,7 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.protocol.records import Device, OwnershipRecord, RecoveryRecord, RecoveryState
 from holdfast.shared.protocol.requests import Inject, Injected, InjectReply
 from holdfast.shared.runtime import Bus, BusError, MemoryBus, Settings, connect
-from tests.simulated import ON_PROCESSES, Scope, TestLoop
+from tests.simulated import ON_PROCESSES, Scope
 
 REQUEST_TIMEOUT_S: Final = 15.0  # generous, for a heavily loaded machine
 EVENT_TIMEOUT_S: Final = 60.0
@@ -103,9 +103,6 @@ class Bench:
             await self._recorder_task
         await self.bus.close()
         await self.stack.stop()
-        loop = asyncio.get_running_loop()
-        if isinstance(loop, TestLoop):
-            assert not loop.crashed, "\n".join(loop.crashed)
 
     async def connect(self, user: str) -> Bus:
         """Connect as `user`, which matters only if the stack has keys."""

@@ -21,6 +21,7 @@ import msgspec
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
 from holdfast.services.laboratory.simulation.generator.hold_plan import add_awkward_holds
 from holdfast.services.laboratory.simulation.generator.plan import generate_plan
+from holdfast.services.laboratory.simulation.violation import Violation
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulation import closing_mutants, kernel_mutants, mutants, protect_mutants  # noqa: F401 - imported for their registrations
 from tests.simulation.healthy.life import generate_life
@@ -31,7 +32,7 @@ MAX_RUNS: Final = 200
 TABLE: Final = Path(__file__).with_name("mutants.md")
 _BEGIN, _END = "<!-- mutants: written by `make mutants` -->\n", "<!-- end of mutants -->\n"
 _ROW: Final = re.compile(r"^\| `(\w+)`: .*\n", re.MULTILINE)
-_CRASHED: Final = "crashed"
+_CRASH: Final = re.compile(r"^crash: |crashed")
 _ADDRESS: Final = re.compile(r"[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _LEASE: Final = re.compile(r"\b(slot|[a-z])-[0-9a-f]{4}(-[0-9a-f]+)+")
 _MAX_VIOLATION_CHARS: Final = 110
@@ -46,12 +47,13 @@ class Kill(msgspec.Struct, frozen=True):
     violation: str
 
 
-def hunt(name: str, *, runs: int = MAX_RUNS) -> Kill | None:
-    """Return the run that kills the mutant, or None if it survives `runs` runs."""
+def hunt(name: str, seeds: Sequence[int]) -> Kill | None:
+    """Return the first of these runs that kills the mutant, or None if it survives them."""
     mutant = MUTANTS[name]
-    context = multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["tests.simulation.hunt"])  # the imports take longer than a run
     receiver, sender = context.Pipe()
-    process = context.Process(target=_run_mutant, args=(name, runs, sender), daemon=True)
+    process = context.Process(target=_run_mutant, args=(name, seeds, sender), daemon=True)
     process.start()
     sender.close()
     try:
@@ -66,19 +68,19 @@ def hunt(name: str, *, runs: int = MAX_RUNS) -> Kill | None:
     return None
 
 
-def _run_mutant(name: str, runs: int, pipe: Connection) -> None:
+def _run_mutant(name: str, seeds: Sequence[int], pipe: Connection) -> None:
     """Simulate with the mutant, send each run that has a violation, and finally send None."""
     mutant = MUTANTS[name]
     mutant.sabotage()
-    for seed in range(runs):
+    for seed in seeds:
         violations = _simulate(seed, mutant.faults, mutant.mode, mutant.is_healthy)
-        if violations and not any(_CRASHED in line for line in violations):
-            pipe.send(Kill(seed, violations[0]))
+        if violations and not any(_CRASH.search(violation.text) for violation in violations):
+            pipe.send(Kill(seed, violations[0].text))
     pipe.send(None)
 
 
 @cache
-def _simulate(seed: int, faults: bool, mode: Mode, is_healthy: bool) -> Sequence[str]:
+def _simulate(seed: int, faults: bool, mode: Mode, is_healthy: bool) -> Sequence[Violation]:
     """Return the violations of one run."""
     if is_healthy:
         return live(generate_life(seed))
@@ -88,6 +90,12 @@ def _simulate(seed: int, faults: bool, mode: Mode, is_healthy: bool) -> Sequence
 def read_rows() -> dict[str, str]:
     """Return the lines of the table, by the name of their mutant."""
     return {match[1]: match[0] for match in _ROW.finditer(TABLE.read_text())}
+
+
+def read_killing_seeds() -> dict[str, int]:
+    """Return the seed that the table records for each mutant that is killed."""
+    seeds = {name: row.split(" | ")[3] for name, row in read_rows().items()}
+    return {name: int(seed) for name, seed in seeds.items() if seed != "none"}
 
 
 def _make_row(name: str, kill: Kill | None) -> str:
@@ -116,7 +124,7 @@ def _record_result(name: str, kill: Kill | None) -> None:
 
 def _abbreviate(violation: str) -> str:
     """Remove the details that differ from run to run."""
-    text = violation.removeprefix("progress: after 300 s without a fault: ").partition("; ")[0]
+    text = violation.partition("; ")[0]
     text = _LEASE.sub("a lease", _ADDRESS.sub("a function", text)).replace("|", "/")
     return text if len(text) <= _MAX_VIOLATION_CHARS else f"{text[:_MAX_VIOLATION_CHARS]} …"
 
@@ -133,7 +141,7 @@ def main() -> int:
     names = arguments.names or list(MUTANTS)
     kills: dict[str, Kill | None] = {}
     with ThreadPoolExecutor(arguments.jobs) as pool:
-        hunts = {pool.submit(hunt, name, runs=arguments.runs): name for name in names}
+        hunts = {pool.submit(hunt, name, range(arguments.runs)): name for name in names}
         for future in as_completed(hunts):
             name, kill = hunts[future], future.result()
             kills[name] = kill

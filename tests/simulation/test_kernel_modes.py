@@ -69,7 +69,7 @@ async def refuse(*_):
 
 
 def broken_guarantees(plan: SimulationPlan) -> set[str]:
-    return {line.partition(":")[0] for line in run_plan(plan).violations}
+    return {violation.text.partition(":")[0] for violation in run_plan(plan).violations}
 
 
 @pytest.mark.system

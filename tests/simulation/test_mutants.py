@@ -1,25 +1,18 @@
-"""Removing a guard violates an invariant. `make mutants` tests all mutants, and this file the quickest to kill."""
+"""Removing a guard violates an invariant, in the run that mutants.md records. `make mutants` finds those runs."""
 
 import pytest
 
-from tests.simulation.hunt import hunt, read_rows
+from tests.simulation.hunt import hunt, read_killing_seeds, read_rows
 from tests.simulation.registry import MUTANTS, SURVIVORS
 
-QUICK_KILLS = (
-    "no_grace_period",
-    "no_mask_before_reset",
-    "masks_before_it_saves",
-    "restores_the_whole_register",
-    "drivers_do_not_resume",
-    "no_subtree_lock",
-    "pciehp_stays_bound_during_a_hold",
-)
+KILLING_SEEDS = read_killing_seeds()
 
 
-@pytest.mark.system  # each mutant runs in processes of its own
-@pytest.mark.parametrize("name", QUICK_KILLS)
+@pytest.mark.system  # each mutant runs in a process of its own
+@pytest.mark.parametrize("name", KILLING_SEEDS)
 def test_missing_guard_violates_an_invariant(name: str) -> None:
-    assert hunt(name, runs=20) is not None
+    advice = f"if the run has only changed, `python -m tests.simulation.hunt {name}` records another"
+    assert hunt(name, [KILLING_SEEDS[name]]) is not None, advice
 
 
 def test_survivors_are_mutants() -> None:

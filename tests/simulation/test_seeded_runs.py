@@ -24,7 +24,7 @@ REGRESSION_PLANS: Final = tuple(sorted((Path(__file__).parent / "failed").glob("
 
 def failure_message(outcome: RunOutcome) -> str:
     return f"holdfast explore --mode {outcome.plan.mode} --first-seed {outcome.plan.seed} -n 1\n" + "\n".join(
-        outcome.violations
+        map(str, outcome.violations)
     )
 
 
@@ -57,7 +57,7 @@ def test_regression_plan_passes(file: Path) -> None:
 def test_p3_driver_waits_forever_if_pending_callbacks_are_not_kept(monkeypatch: pytest.MonkeyPatch, file: Path) -> None:
     monkeypatch.setattr(FabricState, "with_pending_callbacks", lambda book, *_: book)
     outcome = run_plan(decode_plan(file.read_bytes()))
-    assert any("P3" in line for line in outcome.violations)
+    assert any("P3" in violation.text for violation in outcome.violations)
 
 
 @pytest.mark.parametrize("mode", [Mode.OWN, Mode.GUARD, Mode.PROTECT])
@@ -82,7 +82,7 @@ def test_p1_missing_mask_is_detected_and_the_plan_is_shrunk(monkeypatch: pytest.
     monkeypatch.setattr("holdfast.services.fabric.leases.opening.mask_slots", none)
     monkeypatch.setattr("holdfast.services.fabric.leases.access._mask_before_reset", none)
     outcomes = (run_plan(generate_plan(seed, faults=False)) for seed in range(100))
-    outcome = next(item for item in outcomes if any(line.startswith("P1") for line in item.violations))
+    outcome = next(item for item in outcomes if any(found.text.startswith("P1") for found in item.violations))
     smallest = minimize_failure(outcome)
     assert smallest.violations
     assert len(smallest.plan.actions) <= len(outcome.plan.actions)

@@ -44,7 +44,7 @@ async def test_successor_shows_the_mask_of_the_reset_that_it_shows(seat, monkeyp
         assert not await list_violations(rig)
         if seat == "in_band":
             monkeypatch.setattr(lease_log, "INHERITED_EVENT_TYPES", {EventType.CONTAINMENT_RELEASED})
-            assert any("without the mask" in violation for violation in await list_violations(rig))
+            assert any("without the mask" in violation.text for violation in await list_violations(rig))
 
 
 async def test_row_names_the_drive_that_was_pulled_and_not_its_switch(monkeypatch):

@@ -17,6 +17,7 @@ from holdfast.services.laboratory.simulation.generator.campaign import minimize_
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
 from holdfast.services.laboratory.simulation.generator.plan import PlanError, decode_plan, encode_plan
 from holdfast.services.laboratory.simulation.generator.simulation_run import RunOutcome
+from holdfast.services.laboratory.simulation.violation import Harm
 from holdfast.shared.base.errors import ExitCode, UsageError
 from holdfast.shared.history.printing import format_event_verbose
 from holdfast.shared.protocol.fabric import Mode
@@ -46,6 +47,7 @@ class ExplorationSummary(msgspec.Struct, kw_only=True):
     first_seed: int
     seeds: int = 0
     failures: dict[int, tuple[str, ...]] = {}
+    harm: dict[int, tuple[Harm, ...]] = {}  # of each violation in `failures`
     resets: int = 0
     simulated_hours: float = 0.0
     seconds: float = 0.0
@@ -75,7 +77,8 @@ def explore(
     """Search for event orders that violate a guarantee.
 
     Runs all services in a deterministic simulation. Each seed generates a machine, a workload, and faults such as
-    crashes and lost messages. A failing run is minimized and saved, so that it can be repeated.
+    crashes and lost messages. A failing run is minimized and saved, so that it can be repeated. Each violation is
+    marked as harm or as no harm.
     """
     if plot is not None and not compare:
         raise UsageError("--plot requires --compare")
@@ -99,7 +102,8 @@ def explore(
             summary.simulated_hours += outcome.simulated_s / _SECONDS_PER_HOUR
             digests.append((outcome.plan.seed, outcome.digest))
             if outcome.violations:
-                summary.failures[outcome.plan.seed] = outcome.violations
+                summary.failures[outcome.plan.seed] = tuple(violation.text for violation in outcome.violations)
+                summary.harm[outcome.plan.seed] = tuple(violation.harm for violation in outcome.violations)
                 _save_failure(outcome, keep, as_json=as_json)
     except KeyboardInterrupt:
         rest = f"--first-seed {first_seed + summary.seeds} --seeds {seeds - summary.seeds}"
@@ -119,15 +123,18 @@ def _print_summary(summary: ExplorationSummary, *, as_json: bool) -> None:
     if as_json:
         print_json(summary)
     else:
+        harmful = sum(set(kinds) != {Harm.NONE} for kinds in summary.harm.values())
         print_line(
-            f"{summary.seeds} runs, {len(summary.failures)} violated a guarantee; {summary.resets} resets in "
-            f"{summary.simulated_hours} simulated hours; {summary.seeds_per_second} runs per second"
+            f"{summary.seeds} runs, {len(summary.failures)} violated a guarantee, {harmful} with harm; "
+            f"{summary.resets} resets in {summary.simulated_hours} simulated hours; "
+            f"{summary.seeds_per_second} runs per second"
         )
 
 
 def _save_failure(outcome: RunOutcome, directory: Path, *, as_json: bool) -> None:
     """Minimize a failing run, save it, and print it."""
-    print_status(f"seed {outcome.plan.seed}: {outcome.violations[0]}; minimizing the failing run")
+    first_line = str(outcome.violations[0]).partition("\n")[0]
+    print_status(f"seed {outcome.plan.seed}: {first_line}; minimizing the failing run")
     smallest = minimize_failure(outcome, report=print_status)
     path = directory / f"seed-{outcome.plan.seed}.json"
     try:

@@ -172,14 +172,14 @@ def _check_register(expected: ExpectedRegister, value: RegisterValue | None) -> 
 
 
 def _check_invariants(run: ScenarioObservations) -> Iterator[str]:
-    yield from check_events_well_formed(run.all_events)
+    yield from (violation.text for violation in check_events_well_formed(run.all_events))
     for invariant in (
         check_p1_mask_before_reset,
         check_p2_close_order,
         check_p6_no_overlapping_recoveries,
         check_firmware_registers_untouched,
     ):
-        yield from invariant(run.all_events, run.topology)
+        yield from (violation.text for violation in invariant(run.all_events, run.topology))
     yield from (f"P2: lease {lease.id} on {lease.port} is still open" for lease in run.leases.leases)
     quarantined = {
         function.address

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from holdfast.services.laboratory.simulation.simulate import fails_run
 from holdfast.services.laboratory.stack.experiment import (
     ExperimentConfig,
     ExperimentFactory,
@@ -15,7 +16,6 @@ from holdfast.services.laboratory.stack.experiment import (
     StackControl,
     start_experiment,
 )
-from holdfast.services.machine.monitor.monitor import VIOLATION_EVENT
 from holdfast.shared.base.errors import Failure
 from holdfast.shared.pcie import Function, RegisterValue, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
@@ -30,7 +30,6 @@ from .model import RestartService, RunCliCommand, Scenario, ScenarioStep, Signal
 
 _POLL_INTERVAL_S: Final = 0.05
 _MAX_IDLE_S: Final = 10.0  # after this long without activity, an expected event will not come
-_CRASH_LOG_MARKER: Final = '"actor crashed"'  # logged by a service's supervisor
 _MAX_CRASH_LINE_CHARS: Final = 800  # enough to include the exception
 
 ProgressReporter = Callable[[str], None]
@@ -65,7 +64,7 @@ async def run_scenario(
     crashes: list[str] = []
 
     def record_crash(name: str, line: str) -> None:
-        if _CRASH_LOG_MARKER in line or VIOLATION_EVENT in line:  # no event shows either
+        if fails_run(line):
             crashes.append(f"{name}: {line[:_MAX_CRASH_LINE_CHARS]}")
 
     async with start(ExperimentConfig(scenario.topology, limit, on_event, scenario.settings, record_crash)) as (

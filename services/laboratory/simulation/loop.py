@@ -7,6 +7,9 @@ blocks. Its clock can run fast or slow.
 
 Tasks and futures hash by a sequence number: sets of them are iterated in hash order, and memory addresses differ
 between runs.
+
+asyncio reports an exception that nothing has retrieved only when its future is collected, which may be after the run or
+never. So the loop keeps the futures that have failed, and `take_crashes` inspects them.
 """
 
 from __future__ import annotations
@@ -23,12 +26,15 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NoReturn, TypeVar
 
+from .violation import describe_crash
+
 TIME_PER_CALLBACK_S: Final = 1e-5  # so that no two callbacks run at the same instant
 _HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15  # 2**64 divided by the golden ratio (Knuth 6.4)
 _MAX_CALLBACKS_WITHOUT_SLEEP: Final = 1_000_000  # more means that some task is busy-waiting
 _MAX_PENDING_LISTED: Final = 12
 _MAX_CANCEL_ROUNDS: Final = 3  # at shutdown; a cancelled task may start another
 _CANCEL_TIMEOUT_S: Final = 60.0  # virtual time, for each round
+_RETRIEVAL_S: Final = 0.01  # an exception reaches the code that awaits it within a few callbacks
 
 T = TypeVar("T")
 _current_node: contextvars.ContextVar[SimulatedNode] = contextvars.ContextVar("node")
@@ -54,9 +60,24 @@ class _HashByNumber:
 class SimulatedFuture(_HashByNumber, asyncio.Future[Any]):
     """A future that hashes by its number."""
 
+    def set_exception(self, exception: type | BaseException, /) -> None:
+        """Fail the future, and have the loop follow whether anything retrieves the exception."""
+        super().set_exception(exception)
+        loop = self.get_loop()
+        assert isinstance(loop, SimulatedLoop)
+        loop.current_node.note_failure(self, loop.now)
+
 
 class SimulatedTask(_HashByNumber, asyncio.Task[Any]):
     """A task that hashes by its number."""
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Cancel the task. asyncio would also discard the exception of one that has crashed (test_crashes.py)."""
+        return not self.done() and super().cancel(msg)
+
+
+def _has_unretrieved_exception(future: asyncio.Future[Any]) -> bool:
+    return future._log_traceback  # noqa: SLF001 - asyncio has no public name for it
 
 
 class SimulatedNode:
@@ -70,12 +91,19 @@ class SimulatedNode:
         self.pause_count = 0
         self.ready_callbacks: deque[asyncio.Handle] = deque()
         self.tasks: dict[SimulatedTask, None] = {}
+        self.failures: dict[asyncio.Future[Any], float] = {}  # each with its simulation time
         self._clock_rate = 1.0
         self._rate_set_at = 0.0  # simulation time of the last rate change
         self._local_time_at_rate_change = 0.0
 
     def __repr__(self) -> str:
         return f"<{self.name}>"
+
+    def note_failure(self, future: asyncio.Future[Any], now: float) -> None:
+        """Keep a finished future for as long as it has an exception that nothing has retrieved."""
+        if _has_unretrieved_exception(future):
+            self.failures = {other: at for other, at in self.failures.items() if _has_unretrieved_exception(other)}
+            self.failures[future] = now
 
     def to_local_time(self, now: float) -> float:
         """Convert the simulation time `now` to this node's clock."""
@@ -101,7 +129,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.now = 0.0
         self.callback_count = 0
         self.digest = 0
-        self.crashes: list[str] = []  # exceptions that nothing retrieved
+        self._crashes: list[str] = []
         self._step_s = step_s
         self._rng = random.Random(seed)  # noqa: S311 - reproducibility, not secrecy
         self._sequence = itertools.count(1)
@@ -135,6 +163,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def kill_node(self, node: SimulatedNode) -> None:
         """Kill a node. Its running callback continues to its next await, but has no further effect."""
         node.killed = True
+        # It had no time to retrieve these (test_crashes.py).
+        node.failures = {future: at for future, at in node.failures.items() if at < self.now - _RETRIEVAL_S}
         if node in self._runnable:
             self._runnable.remove(node)
 
@@ -160,6 +190,27 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def describe_pending_tasks(self) -> list[str]:
         """Name the unfinished tasks of all live nodes, for the report of a deadlock."""
         return [f"{node.name}: {task.get_name()}" for node in self._nodes if not node.killed for task in node.tasks]
+
+    # --- Crashes ---
+
+    def record_crash(self, node: SimulatedNode, description: str) -> None:
+        """Record a crash, unless it is in code that would not run on a real machine."""
+        if not self.is_shutting_down and not node.killed:
+            self._crashes.append(description)
+
+    def take_crashes(self) -> list[str]:
+        """Return the recorded crashes and the exceptions that nothing has retrieved, and forget them."""
+        if not self.is_shutting_down:
+            self._record_unretrieved_exceptions()
+        crashes, self._crashes = self._crashes, []
+        return crashes
+
+    def _record_unretrieved_exceptions(self) -> None:
+        for node in self._nodes:
+            # A task stays in `tasks` until its callback has run, which is never if its creator was killed.
+            for future in (*node.failures, *(() if node.killed else node.tasks)):
+                if _has_unretrieved_exception(future) and (error := future.exception()) is not None:
+                    self._crashes.append(describe_crash(error, f"{node.name}, where nothing has retrieved it"))
 
     # --- Running ---
 
@@ -220,6 +271,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def begin_shutdown(self) -> None:
         """Let killed and paused nodes run once more, so that their tasks can be cancelled."""
+        if not self.is_shutting_down:
+            self._record_unretrieved_exceptions()
         self.is_shutting_down = True
         for node in self._nodes:
             self.resume_node(node)
@@ -286,13 +339,21 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         task_name = f"task {number}" if name is None else str(name)
         task = SimulatedTask(number, coro, loop=self, name=task_name, context=context, **kwargs)
         node.tasks[task] = None
-        task.add_done_callback(lambda done: node.tasks.pop(done, None))
+
+        def on_done(_: object) -> None:
+            del node.tasks[task]
+            if not node.killed:
+                node.note_failure(task, self.now)
+
+        task.add_done_callback(on_done)
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Record an unhandled exception in `crashes`."""
-        if not self.is_shutting_down and not self.current_node.killed:
-            self.crashes.append(f"{self.current_node.name}: {context.get('message')}: {context.get('exception')!r}")
+        """Record an exception that a callback has raised."""
+        error = context.get("exception") or RuntimeError(context["message"])
+        # Before Python 3.12, this is not called in the context of the callback.
+        node = self._node_of(getattr(context.get("handle"), "_context", None))
+        self.record_crash(node, describe_crash(error, node.name))
 
     def add_signal_handler(self, *_: object) -> None:
         """Do nothing: simulated signals are delivered by SimulatedProcess."""

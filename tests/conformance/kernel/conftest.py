@@ -38,6 +38,5 @@ def _run_on_model(check):
     async def work(loop):
         async with Model(loop).listening() as model:
             await check(model)
-            assert not model.model.crashes
 
     run_in_virtual_time(work)

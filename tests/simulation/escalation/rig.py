@@ -147,7 +147,6 @@ class Rig:
         if self.kernel is None:
             assert read_slot_enables(self.host.machine) == self._enables
         else:
-            assert not self.kernel.crashes
             assert not list(check_slot_owners(self.kernel, await self.bench.topology(), self.mode))
 
     def assert_neighbour_is_untouched(self):

@@ -11,7 +11,7 @@ def describe_failure(seed, *, in_full=False):
     if not live(life := generate_life_with_traits(seed)):
         return ""
     life, runs = shrink(life), []
-    lines = [f"seed {seed}: {'; '.join(live(life, runs.append))}", *map(repr, life.plan.actions)]
+    lines = [f"seed {seed}: {'; '.join(map(str, live(life, runs.append)))}", *map(repr, life.plan.actions)]
     if in_full:
         lines += (
             f"{life.plan.protect}, {life.has_kprobes=}, {life.completion_timeout_s=}",
@@ -28,4 +28,4 @@ def describe_in_full(seed):
 
 
 def describe_abort(run):
-    return f"seed {run.seed}: {run.reason}"
+    return f"seed {run.seed}: {run.violation}"

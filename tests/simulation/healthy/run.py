@@ -20,7 +20,8 @@ from holdfast.services.laboratory.simulation.generator.kernel_run import KernelM
 from holdfast.services.laboratory.simulation.generator.plan import OperatorRequest
 from holdfast.services.laboratory.simulation.kernel.devices import wait_until
 from holdfast.services.laboratory.simulation.kernel.sysfs import SimulatedSysfsSlot
-from holdfast.services.laboratory.simulation.simulate import fails_run, run_in_virtual_time
+from holdfast.services.laboratory.simulation.simulate import SimulationCrashError, run_in_virtual_time
+from holdfast.services.laboratory.simulation.violation import Harm, Violation, sort_harm_first
 from holdfast.services.machine.functions.hang import Cure, Hang, HangSymptom
 from holdfast.shared.handover.drive_place import DrivePlace
 from holdfast.shared.handover.verdict import CARD_TABLE, LINK_RECOVERY_S
@@ -65,7 +66,11 @@ class HealthyRun(KernelModeRun):
 
     async def run(self):
         others = await super().run()
-        return [*self._list_losses(), *self._removals.reasons, *others]
+        return [
+            *self._list_losses(),
+            *(Violation(Harm.LOST_CARD, reason) for reason in self._removals.reasons),
+            *others,
+        ]
 
     async def run_with_long_containment(self):
         """Like `run`, but it is also a violation if no port stays contained for as long as pciehp waits."""
@@ -80,32 +85,38 @@ class HealthyRun(KernelModeRun):
 
         watch = asyncio.create_task(wait_for_long_containment())
         violations = await self.run()
-        return violations + ["row K25 has removed a drive without a long containment"] * watch.cancel()
+        return (
+            violations
+            + [Violation(Harm.LOST_CARD, "row K25 has removed a drive without a long containment")] * watch.cancel()
+        )
 
     def _list_losses(self):
         for address, device in self._first_devices.items():
             if device.removing:
-                yield f"{address} was removed"
+                yield Violation(Harm.LOST_CARD, f"{address} was removed")
             elif self._host.machine.board.find_function(address) is not device.function:
-                yield f"{address} was power-cycled"
+                yield Violation(Harm.LOST_CARD, f"{address} was power-cycled")
             elif device.function.spec.driver and (
                 device.driver is None
                 or (self._devices.bind_count_by_address[address] and address not in self._rebound_on_request)
             ):
-                yield f"{address} has lost its driver"
+                yield Violation(Harm.LOST_CARD, f"{address} has lost its driver")
         for event in self.iter_events():
             if removal := event.read(DeviceRemoved):
-                yield f"{removal.function} was reported as removed: {removal.why}"
+                yield Violation(Harm.FALSE_RESULT, f"{removal.function} was reported as removed: {removal.why}")
             if (closed := event.read(RecoveryClosed)) and {Verdict.REPLACED, Verdict.REMOVED} & {
                 *closed.verdicts.values()
             }:
-                yield f"a {event.cause} of {event.port} ended with {'/'.join(closed.verdicts.values())}"
+                yield Violation(
+                    Harm.FALSE_RESULT,
+                    f"a {event.cause} of {event.port} ended with {'/'.join(closed.verdicts.values())}",
+                )
 
     async def _list_unsettled_conditions(self):
         if any(self._list_losses()) and not self._kernel.unbound_drivers:  # otherwise a reset has yet to bind them
             return []  # nothing can undo that
         stale = [
-            f"the registry lacks the new firmware of {address}"
+            Violation(Harm.FALSE_RESULT, f"the registry lacks the new firmware of {address}")
             for address, record in (await self._read_host_state()).registry.items()
             if not record.identity.is_bridge
             if (record.identity.revision, record.identity.subsystem) != self._read_firmware(address)
@@ -248,7 +259,8 @@ async def _activate_at_next_reset(devices, share):
 def live(life, on_end=lambda _: None):
     """Return the violations. `on_end` is called with the run."""
     violations = _live_once(life, on_end, HealthyRun.run)
-    if _MAY_BE_SWAPPED not in violations:
+    # A crash must not go unreported because the second run lacks it.
+    if Violation(Harm.LOST_CARD, _MAY_BE_SWAPPED) not in violations or violations[0].harm is Harm.UNKNOWN:
         return violations
     tables = [
         table | {"slot": table["slot"] | {"presence_pins": True}} if "slot" in table else table
@@ -260,24 +272,29 @@ def live(life, on_end=lambda _: None):
 
 
 def _live_once(life, on_end, play):
-    lines = []
+    violations = []
 
     async def run(loop):
         healthy = HealthyRun(loop, life)
         with contextlib.ExitStack() as stack:
             stack.callback(on_end, healthy)
-            return await play(healthy)
+            violations.extend(await play(healthy))
 
-    violations = run_in_virtual_time(run, seed=life.plan.seed, on_line=lambda _, line: lines.append(line))
-    return [*violations, *(line for line in lines if fails_run(line))]
+    try:
+        run_in_virtual_time(run, seed=life.plan.seed)
+    except SimulationCrashError as error:
+        violations[:0] = error.violations
+    return sort_harm_first(violations)
 
 
 def shrink(life):
-    """Return a life that has a violation without the actions that it does not need for one."""
+    """Return a life that has a violation without the actions that it does not need for one. Harm stays harm."""
+    is_harm = live(life)[0].is_harm
     for action in life.plan.actions[::-1]:
         plan = msgspec.structs.replace(
             life.plan, actions=tuple(item for item in life.plan.actions if item is not action)
         )
-        if live(shorter := msgspec.structs.replace(life, plan=plan)):
+        shorter = msgspec.structs.replace(life, plan=plan)
+        if any(found.is_harm or not is_harm for found in live(shorter)):
             life = shorter
     return life

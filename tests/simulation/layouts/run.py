@@ -5,7 +5,7 @@ import contextvars
 import traceback
 from itertools import count, pairwise
 
-from holdfast.services.laboratory.simulation.simulate import fails_run, run_in_virtual_time
+from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
 from holdfast.services.machine.topology.loader import parse_topology
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.client._outcome import RecoveryEventBuffer, wait_for_outcome
@@ -272,10 +272,7 @@ def play(case):
     if _has_invisible_change(case):
         case = case._replace(operation="unbind")
     fits = run_in_virtual_time(lambda _: works_with_hotplug_alone(case))
-    lines = []
-    result = run_in_virtual_time(lambda _: check_update(case, fits=fits), on_line=lambda _, line: lines.append(line))
-    assert not (failures := [line for line in lines if fails_run(line)]), failures
-    return result
+    return run_in_virtual_time(lambda _: check_update(case, fits=fits))
 
 
 def describe_failure(seed):

@@ -1,6 +1,6 @@
-"""Simulate many seeds, and print the failures grouped by their first violation. The exit code is 1 if there is any.
+"""Simulate many seeds, and print the failures grouped by their first violation. Harm comes first.
 
-After a stop, the same command continues, unless the code has changed.
+The exit code is 1 if any run has done harm. After a stop, the same command continues, unless the code has changed.
 """
 
 import argparse
@@ -38,7 +38,7 @@ def run_missing_seeds(journal, part, seeds, jobs):
     missing = [seed for seed in seeds if (part, seed) not in journal.results]
 
     def fail_seed(run):
-        return Result(part, run.seed, run.reason)
+        return Result(part, run.seed, run.violation)
 
     for result in map_seeds_in_workers(partial(run_seed, part), missing, jobs=jobs, on_abort=fail_seed):
         journal.append(result)
@@ -84,8 +84,9 @@ def main():
     results = list_results()
     failures = [result for result in results if result.violation]
     lines = format_groups(failures, partial(save_for_repetition, directory))
-    print(*lines, f"{len(results)} runs, {len(failures)} with a violation", sep="\n")  # noqa: T201
-    if failures:
+    harmful = sum(failure.violation.is_harm for failure in failures)
+    print(*lines, f"{len(results)} runs, {len(failures)} with a violation, {harmful} with harm", sep="\n")  # noqa: T201
+    if harmful:
         return 1
     return _INTERRUPTED if was_stopped else 0
 

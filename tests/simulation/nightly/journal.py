@@ -5,6 +5,8 @@ from pathlib import Path
 
 import msgspec
 
+from holdfast.services.laboratory.simulation.violation import Violation
+
 _ROOT = Path(__file__).parents[3]
 _SOURCES = ("services", "shared", "tests/simulation")
 
@@ -12,7 +14,7 @@ _SOURCES = ("services", "shared", "tests/simulation")
 class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     part: str
     seed: int
-    violation: str = ""  # the first one
+    violation: Violation | None = None  # the first one, which is harm if any is
     plan: str = ""  # the smallest failing plan, as `holdfast explore` reads it
 
 

@@ -11,11 +11,14 @@ import pytest
 from holdfast.services.laboratory.simulation.generator.campaign import run_seeds
 from holdfast.services.laboratory.simulation.generator.simulation_run import SimulationRun
 from holdfast.services.laboratory.simulation.generator.workers import AbortedRunError, map_seeds_in_workers
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 
 from .journal import Journal, Result, checksum_code
 from .report import format_groups
 
 RAISES, DIES, HANGS = 101, 102, 103
+NO_MASK = Violation(Harm.LOST_CARD, "P1: no mask")
+LATE = Violation(Harm.NONE, "P8: too late")
 
 
 def misbehave(seed):
@@ -59,13 +62,13 @@ def test_a_campaign_that_needs_every_result_names_the_seed_that_has_crashed():
 def test_an_exception_in_a_checker_is_a_violation_of_that_run(monkeypatch):
     monkeypatch.setattr(SimulationRun, "_check_safety", lambda *_: 1 / 0)
     outcomes = list(run_seeds(range(2), jobs=1, faults=False))
-    assert [outcome.violations[0].partition("(")[0] for outcome in outcomes] == ["crash: ZeroDivisionError"] * 2
+    assert [outcome.violations[0].text.partition("(")[0] for outcome in outcomes] == ["crash: ZeroDivisionError"] * 2
 
 
 def test_a_line_that_a_stop_has_cut_off_is_ignored(tmp_path):
     path = tmp_path / "journal.jsonl"
     Journal(path).append(Result("own", 1))
-    Journal(path).append(Result("own", 2, "P1: no mask"))
+    Journal(path).append(Result("own", 2, NO_MASK))
     path.write_bytes(path.read_bytes()[:-3])
     Journal(path).append(Result("own", 3))
     assert [*Journal(path).results] == [("own", 1), ("own", 3)]
@@ -79,32 +82,40 @@ def test_the_results_of_other_code_are_not_continued(tmp_path):
     assert checksum_code(tmp_path) != before
 
 
-def test_failures_are_grouped_by_their_first_violation_without_its_details():
+def test_failures_are_grouped_by_their_first_violation_without_its_details_and_harm_comes_first():
     failures = [
-        Result("own", 1, "P2: lease u-0000-5e-00-0-ab12cd34-1 did not expire"),
-        Result("guard", 2, "P3: 0000:5e:00.0 was removed at 12.02 s"),
-        Result("protect", 3, "P3: 0000:0a:00.1 was removed at 7.50 s"),
-        Result("own", 4, "P4: 0000:0a:00.1 was removed at 7.50 s"),
+        *(Result("own", seed, LATE) for seed in (5, 6, 7)),
+        Result("own", 1, Violation(Harm.STUCK_MASK, "P2: lease u-0000-5e-00-0-ab12cd34-1 did not expire")),
+        Result("guard", 2, Violation(Harm.LOST_CARD, "P3: 0000:5e:00.0 was removed at 12.02 s")),
+        Result("protect", 3, Violation(Harm.LOST_CARD, "P3: 0000:0a:00.1 was removed at 7.50 s")),
+        Result("own", 4, Violation(Harm.LOST_CARD, "P4: 0000:0a:00.1 was removed at 7.50 s")),
     ]
     assert format_groups(failures, lambda failure: failure.seed) == [
-        "2 x P3: N was removed at N s",
+        "2 x [harm: lost card] P3: N was removed at N s",
         "    2",
         "    3",
-        "1 x P2: lease u-N did not expire",
+        "1 x [harm: stuck mask] P2: lease u-N did not expire",
         "    1",
-        "1 x P4: N was removed at N s",
+        "1 x [harm: lost card] P4: N was removed at N s",
         "    4",
+        "3 x [no harm] P8: too late",
+        "    5",
+        "    6",
+        "    7",
     ]
 
 
 @pytest.mark.system
-def test_the_command_runs_only_the_missing_seeds_and_reports_the_earlier_failures(tmp_path):
+@pytest.mark.parametrize(("violation", "harmful"), [(NO_MASK, 1), (LATE, 0)], ids=["harm", "no harm"])
+def test_the_command_runs_only_the_missing_seeds_and_fails_only_for_harm(tmp_path, violation, harmful):
     path = tmp_path / f"nightly-{checksum_code()}/journal.jsonl"
-    Journal(path).append(Result("own", 0, "P1: no mask"))
+    Journal(path).append(Result("own", 0, violation))
     command = [sys.executable, "-m", "tests.simulation.nightly", "--parts", "own", "--seeds", "2", "--keep", tmp_path]
     process = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (process.returncode, process.stdout.splitlines()) == (
-        1,
-        ["1 x P1: no mask", "    holdfast explore --mode own --first-seed 0 --seeds 1", "2 runs, 1 with a violation"],
-    )
-    assert [*Journal(path).results.values()] == [Result("own", 0, "P1: no mask"), Result("own", 1)]
+    assert process.returncode == harmful
+    assert process.stdout.splitlines() == [
+        f"1 x {violation}",
+        "    holdfast explore --mode own --first-seed 0 --seeds 1",
+        f"2 runs, 1 with a violation, {harmful} with harm",
+    ]
+    assert [*Journal(path).results.values()] == [Result("own", 0, violation), Result("own", 1)]

@@ -26,7 +26,7 @@ def main():
     if options.sample:
         cases = random.sample(cases, min(options.sample, len(cases)))
     groups = defaultdict(list)
-    results = map_seeds_in_workers(run_case, cases, jobs=options.jobs, on_abort=lambda run: (run.reason,))
+    results = map_seeds_in_workers(run_case, cases, jobs=options.jobs, on_abort=lambda run: (run.violation,))
     for case, violations in zip(cases, results, strict=True):
         for kind in set(map(generalize_violation, violations)):
             groups[kind].append(case)

@@ -147,11 +147,5 @@ def list_all_cases():
 
 
 def run_case(case):
-    """Return the violations, except those that docs/limits.md lists."""
-    return tuple(line for line in run_plan(case.make_plan()).violations if not _is_known_limit(case, line))
-
-
-def _is_known_limit(case, violation):
-    # The card is swapped between its last read and the bind of pciehp, which discards the event.
-    is_last_write = case.mode is Mode.GUARD and case.step_name == f"write {PORT}+0x108"
-    return is_last_write and case.disturbance == "swap" and "the kernel still has the old device" in violation
+    """Return the violations."""
+    return run_plan(case.make_plan()).violations

@@ -25,7 +25,7 @@ def test_a_disturbance_at_any_step_does_no_harm(mode, operation):
 def is_found(text, mode, operation, disturbance):
     """Return whether some step has a violation with this text."""
     cases = (case for case in list_cases(mode, operation) if case.disturbance == disturbance)
-    return any(text in violation for case in cases for violation in run_case(case))
+    return any(text in violation.text for case in cases for violation in run_case(case))
 
 
 @pytest.mark.parametrize(

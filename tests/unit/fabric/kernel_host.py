@@ -164,18 +164,15 @@ class KernelHost(HardwareWithKernel):
     # --- The kernel ---
 
     def slots_with_pciehp(self):
-        assert not self.kernel.crashes
         return {address for address, slot in self.kernel.slots.items() if slot.is_bound}
 
     async def read_services(self):
         """Return the bound services of each slot."""
-        assert not self.kernel.crashes
         return {slot: await self.kernel.bound_services(slot) for slot in SLOTS}
 
     async def wait_until_idle(self):
         await asyncio.sleep(0)  # for the handler of an interrupt
         assert await wait_until(lambda: self.kernel.is_idle, _TIMEOUT_S)
-        assert not self.kernel.crashes
 
     async def change_card(self, what, slot):
         """Pull or insert a card, wait for pciehp to act, and return the functions that it has removed or added."""

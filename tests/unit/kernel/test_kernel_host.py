@@ -68,7 +68,7 @@ async def test_removed_device_keeps_the_boot_of_an_unfinished_outage(rig, before
 async def test_service_exits_cleanly_on_sigterm(rig: KernelRig) -> None:
     rig.process.send_signal(signal.SIGTERM)
     assert await rig.process.wait_exited() == 0
-    assert rig.loop.crashes == []
+    assert rig.loop.take_crashes() == []
 
 
 async def test_driver_rebind_is_a_new_generation_of_the_same_device(rig: KernelRig) -> None:

@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from holdfast.services.laboratory.simulation.violation import Violation
 from holdfast.shared.protocol.fabric import Mode
 
 from .execute import run_plan
@@ -40,7 +41,7 @@ def run_seeds(seeds: Iterable[int], *, jobs: int, faults: bool = True, mode: Mod
 
     def fail_seed(run: AbortedRun) -> RunOutcome:
         plan = generate_full_plan(run.seed, faults=faults, mode=mode)
-        return RunOutcome(plan=plan, violations=(run.reason,), was_aborted=True)
+        return RunOutcome(plan=plan, violations=(run.violation,), was_aborted=True)
 
     return map_seeds_in_parallel(partial(_run_seed, faults=faults, mode=mode), seeds, jobs=jobs, on_abort=fail_seed)
 
@@ -55,9 +56,9 @@ def _run_seed(seed: int, *, faults: bool, mode: Mode) -> RunOutcome:
     return outcome if outcome.violations else msgspec.structs.replace(outcome, events=())
 
 
-def generalize_violation(violation: str) -> str:
+def generalize_violation(violation: Violation) -> str:
     """Return the first line of a violation, without the details that differ between the runs of one cause."""
-    return _DETAIL_PATTERN.sub("N", violation.partition("\n")[0])
+    return _DETAIL_PATTERN.sub("N", str(violation).partition("\n")[0])
 
 
 def minimize_failure(outcome: RunOutcome, *, report: Callable[[str], None] = lambda _: None) -> RunOutcome:

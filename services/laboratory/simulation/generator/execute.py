@@ -1,40 +1,40 @@
 """Run one plan in the mode that it names."""
 
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop, SimulationStuckError
-from holdfast.services.laboratory.simulation.simulate import fails_run, run_in_virtual_time
+from holdfast.services.laboratory.simulation.simulate import SimulationCrashError, run_in_virtual_time
+from holdfast.services.laboratory.simulation.violation import Harm, Violation, describe_crash, sort_harm_first
 from holdfast.shared.protocol.fabric import Mode
 
 from .kernel_run import KernelModeRun
 from .plan import SimulationPlan
 from .simulation_run import RunOutcome, SimulationRun
-from .workers import describe_crash
 
 
 def run_plan(plan: SimulationPlan) -> RunOutcome:
     """Run one plan to completion, and check every invariant."""
-    crashes: list[str] = []
+    violations: list[Violation] = []
     runs: list[SimulationRun] = []
 
-    async def run(loop: SimulatedLoop) -> list[str]:
+    async def run(loop: SimulatedLoop) -> None:
         run_class = SimulationRun if plan.mode is Mode.OWN else KernelModeRun
         simulation_run = run_class(loop, plan)
         runs.append(simulation_run)
-        return await simulation_run.run()
+        violations.extend(await simulation_run.run())
 
     try:
-        violations = run_in_virtual_time(
-            run, seed=plan.seed, on_line=lambda name, line: crashes.append(f"{name}: {line}")
-        )
+        run_in_virtual_time(run, seed=plan.seed)
+    except SimulationCrashError as error:
+        violations[:0] = error.violations
     except SimulationStuckError as error:
-        violations = [str(error)]
+        violations.append(Violation(Harm.UNKNOWN, str(error)))
     except Exception as error:
         if not runs:
             raise  # the plan does not describe a machine
-        violations = [describe_crash(error)]
+        violations.append(Violation(Harm.UNKNOWN, describe_crash(error)))
     (simulation_run,) = runs
     return RunOutcome(
         plan=plan,
-        violations=(*violations, *(line for line in crashes if fails_run(line))),
+        violations=sort_harm_first(violations),
         events=tuple(simulation_run.iter_events()),
         injections_with_times=tuple(simulation_run.injected),
         functions=simulation_run.functions,

@@ -26,6 +26,7 @@ from holdfast.services.laboratory.simulation.invariants.registers import ConfigW
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.messages import BUFFER_MESSAGES
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.topology.specs import InvalidHardwareError
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.pcie import Address
@@ -47,7 +48,7 @@ from .plan import (
     SimulationPlan,
     StreamFault,
 )
-from .simulation_run import SimulationRun
+from .simulation_run import SimulationRun, describe_failed_start
 from .topologies import bus_range_below
 
 _SAMPLE_INTERVAL_S: Final = 0.25
@@ -71,7 +72,7 @@ class KernelModeRun(SimulationRun):
             for action in plan.actions
         )
         self._monitor = SlotMonitor(self._kernel, faults=self._has_faults)
-        self._hold_violations: list[str] = []
+        self._hold_violations: list[Violation] = []
         self._incarnations = IncarnationMonitor(self._kernel.devices, self._host.list_leases)
         self._kernel.devices.on_action = self._incarnations.check_action
 
@@ -80,11 +81,11 @@ class KernelModeRun(SimulationRun):
         """How many resets the kernel and the fabric have started."""
         return self._kernel.recovery.reset_count + self._kernel.driver_core.reset_count + super().reset_count
 
-    async def _run_and_check(self) -> list[str]:
+    async def _run_and_check(self) -> list[Violation]:
         await self._host.start()
         unsettled = await self._wait_until_consistent()
         if unsettled:
-            return [f"progress: not ready: {'; '.join(unsettled)}", *self._kernel.crashes]
+            return [describe_failed_start(unsettled)]
         topology = await self._request_topology()
         self.functions = topology.functions
         self.write_monitor = ConfigWriteMonitor(
@@ -102,7 +103,6 @@ class KernelModeRun(SimulationRun):
         await cancel_and_wait(sampling)
         violations = [
             *of_health,
-            *self._kernel.crashes,
             *self._check_safety(topology),
             *await self._check_views(),
             *self._hold_violations,
@@ -111,13 +111,15 @@ class KernelModeRun(SimulationRun):
         ]
         if self._plan.has_hang:
             return [*violations, *unsettled]
-        return [
-            *violations,
+        violations += [
             *check_no_needless_removal(self._kernel),
             *self._check_dead_drivers(),
             *await self._check_results(),
-            *(unsettled or await self._check_health(self._kernel, self._list_inconclusive_functions())),
+            *unsettled,
         ]
+        if any(pending.is_harm for pending in unsettled):  # the health would mostly show its consequences
+            return violations
+        return [*violations, *await self._check_health(self._kernel, self._list_inconclusive_functions())]
 
     def _on_failpoint(self, failpoint: str) -> None:
         self._incarnations.follow_leases(failpoint)
@@ -188,7 +190,9 @@ class KernelModeRun(SimulationRun):
         for use in uses:
             self._kernel.uses.remove(use)
         if was_kept:
-            self._hold_violations += [f"P1: pciehp was bound to {slot} during a hold" for slot in exposed]
+            self._hold_violations += [
+                Violation(Harm.LOST_CARD, f"P1: pciehp was bound to {slot} during a hold") for slot in exposed
+            ]
         else:
             for device in affected:
                 device.was_disturbed = True
@@ -281,11 +285,11 @@ class KernelModeRun(SimulationRun):
         process = self._host.processes[service]
         return process.exit_code is None and not process.node.paused
 
-    async def _wait_until_consistent(self, quiet_s: float = _QUIET_PERIOD_S) -> list[str]:
+    async def _wait_until_consistent(self, quiet_s: float = _QUIET_PERIOD_S) -> list[Violation]:
         """Wait until the host is idle and consistent. Return the remaining problems if that times out."""
         deadline = self.loop.now + _SETTLE_TIMEOUT_S
         quiet_since = self.loop.now
-        unsettled: list[str] = []
+        unsettled: list[Violation] = []
         while self.loop.now < deadline:
             await asyncio.sleep(_POLL_INTERVAL_S)
             for service in self._host.services:  # as systemd does, for one that was started while NATS was down
@@ -298,7 +302,7 @@ class KernelModeRun(SimulationRun):
                 return []
         return unsettled
 
-    async def _list_unsettled_conditions(self) -> list[str]:
+    async def _list_unsettled_conditions(self) -> list[Violation]:
         state = await self._read_host_state()
         topology = await self._request_topology()
         history = tuple(self.iter_events())
@@ -311,12 +315,15 @@ class KernelModeRun(SimulationRun):
             *check_drivers_work(self._kernel),
             *check_registry_matches_kernel(self._kernel, state.registry),
             *(() if self._may_log_have_overflowed() else check_recoveries_recorded(self._kernel, history, died)),
-            *(() if self._kernel.is_idle else ("progress: the kernel is still busy",)),
+            *(() if self._kernel.is_idle else (Violation(Harm.UNKNOWN, "progress: the kernel is still busy"),)),
             *self._list_unfinished_recoveries(),
         ]
 
-    def _list_unfinished_recoveries(self) -> list[str]:
+    def _list_unfinished_recoveries(self) -> list[Violation]:
         """Return those for which the kernel service may still open a lease."""
         stored = self._kernel.state_files.get(CHECKPOINT_FILE)
         recoveries = () if stored is None else from_builtins(msgspec.json.decode(stored), Checkpoint).parser.recoveries
-        return [f"progress: the kernel service has not finished the recovery of {item.port}" for item in recoveries]
+        return [
+            Violation(Harm.NONE, f"progress: the kernel service has not finished the recovery of {item.port}")
+            for item in recoveries
+        ]

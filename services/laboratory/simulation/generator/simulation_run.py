@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 import signal
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from datetime import datetime
 from functools import cache
 from typing import Final
@@ -43,6 +43,7 @@ from holdfast.services.laboratory.simulation.invariants.traces import check_trac
 from holdfast.services.laboratory.simulation.invariants.views import check_history_rows, check_lease_views
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.client import Session
 from holdfast.shared.pcie import Address, Function, Topology, timing
 from holdfast.shared.protocol import decode, fabric, subjects
@@ -76,7 +77,7 @@ class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of one simulation run."""
 
     plan: SimulationPlan
-    violations: tuple[str, ...]
+    violations: tuple[Violation, ...]  # harm first
     was_aborted: bool = False  # its process has died or hung, so the other fields are unknown
     events: tuple[Event, ...] = ()
     injections_with_times: tuple[tuple[float, Inject], ...] = ()  # with their simulation times
@@ -88,6 +89,11 @@ class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):
     callback_count: int = 0
     simulated_s: float = 0.0
     digest: int = 0
+
+
+def describe_failed_start(unsettled: Iterable[Violation]) -> Violation:
+    """Return the violation of a host that has not settled even before the first action."""
+    return Violation(Harm.UNKNOWN, f"progress: not ready: {'; '.join(pending.text for pending in unsettled)}")
 
 
 class SimulationRun:
@@ -121,7 +127,7 @@ class SimulationRun:
         self._host.on_step = self._on_step
         self._operator = SimulatedOperator(MemoryBus(self._server), _HOST_NAME)
         self._armed_faults: list[tuple[ServiceFault, list[int]]] = []
-        self._expiry_violations: list[str] = []  # leases that never expired
+        self._expiry_violations: list[Violation] = []  # leases that never expired
         self._card_swaps: list[tuple[datetime, Address]] = []  # functions whose card was swapped
         self._dead_drivers: list[DeadDriver] = []
         self._health: HealthMonitor | None = None
@@ -134,16 +140,16 @@ class SimulationRun:
         """How many resets were started."""
         return self.write_monitor.reset_count if self.write_monitor else 0
 
-    async def run(self) -> list[str]:
+    async def run(self) -> list[Violation]:
         """Run the plan, and return the violations."""
         with observe_failpoints(self._on_failpoint):
             return await self._run_and_check()
 
-    async def _run_and_check(self) -> list[str]:
+    async def _run_and_check(self) -> list[Violation]:
         await self._host.start()
-        before = await self._wait_until_settled(None)
-        if isinstance(before, str):
-            return [f"progress: not ready after {_SETTLE_TIMEOUT_S:g} s: {before}"]
+        before, unsettled = await self._wait_until_settled(None)
+        if unsettled:
+            return [describe_failed_start(unsettled)]
         self.before = before
         topology = await self._request_topology()
         self.functions = topology.functions
@@ -154,12 +160,11 @@ class SimulationRun:
             if self._plan.has_hang:
                 masks = await self._wait_for_unmask()
                 return [*masks, *self._check_safety(topology), *await self._check_views(), *of_health]
-            after = await self._wait_until_settled(before)
-        if isinstance(after, str):
-            return [
-                *self.write_monitor.violations,
-                f"progress: not settled {_SETTLE_TIMEOUT_S:g} s after the last fault: {after}",
-            ]
+            after, unsettled = await self._wait_until_settled(before)
+        prefix = f"progress: not settled {_SETTLE_TIMEOUT_S:g} s after the last fault"
+        unsettled = [Violation(pending.harm, f"{prefix}: {pending.text}") for pending in unsettled]
+        if any(pending.is_harm for pending in unsettled):  # the other checks would mostly report its consequences
+            return [*self.write_monitor.violations, *unsettled]
         history = self._list_history()
         forgotten = (
             before.responding_functions.keys() - after.responding_functions.keys()
@@ -167,6 +172,7 @@ class SimulationRun:
             else frozenset[Address]()
         )
         return [
+            *unsettled,
             *self._check_safety(topology),
             *await self._check_views(),
             *check_run_completed(history, topology, tuple(self._card_swaps), forgotten, after.journals),
@@ -194,7 +200,7 @@ class SimulationRun:
         self.write_monitor(address, offset, data)
         self._masks.note_write(address, offset, data)
 
-    def _check_safety(self, topology: Topology) -> list[str]:
+    def _check_safety(self, topology: Topology) -> list[Violation]:
         """Return the violations of the rules that hold even if the host never settles."""
         assert self.write_monitor is not None
         return [
@@ -205,7 +211,7 @@ class SimulationRun:
             *self._expiry_violations,
         ]
 
-    async def _check_results(self) -> list[str]:
+    async def _check_results(self) -> list[Violation]:
         """Return the violations of the rules for results, on a host that has settled."""
         deadline = self.loop.now + _SETTLE_TIMEOUT_S  # a restarted coordinator may have yet to publish a result
         stored = self._stored_events()
@@ -224,7 +230,7 @@ class SimulationRun:
             *self._resets.check_drivers_told(self._host.kernel, is_shown_failed),
         ]
 
-    async def _check_views(self) -> list[str]:
+    async def _check_views(self) -> list[Violation]:
         """Compare the views with the events. Once NATS has lost its storage, they have only a part of those."""
         if self._server.incarnation:
             return []
@@ -236,7 +242,7 @@ class SimulationRun:
     def _list_history(self) -> list[Event]:
         return sorted(self.iter_events(), key=lambda event: event.at)
 
-    async def _wait_for_unmask(self) -> list[str]:
+    async def _wait_for_unmask(self) -> list[Violation]:
         """Wait for a moment without an error mask, on a host that may never settle. Return those that remain."""
         deadline = self.loop.now + _SETTLE_TIMEOUT_S
         while (masks := list(self._masks.list_remaining_masks())) and self.loop.now < deadline:  # noqa: ASYNC110
@@ -244,7 +250,7 @@ class SimulationRun:
         return masks
 
     @contextlib.asynccontextmanager
-    async def _monitoring_health(self, topology: Topology) -> AsyncIterator[Collection[str]]:
+    async def _monitoring_health(self, topology: Topology) -> AsyncIterator[Collection[Violation]]:
         """Yield the violations, which grow until the exit."""
         if not self._plan.checks_health:
             yield ()
@@ -262,11 +268,11 @@ class SimulationRun:
         if self._health is not None:
             self._health.forget(port)
 
-    def _check_generations(self) -> Iterator[str]:
+    def _check_generations(self) -> Iterator[Violation]:
         if not self._server.incarnation:  # a new registry starts with generation 1 again
             yield from check_generations_published_once(tuple(self.iter_events()))
 
-    def _check_dead_drivers(self) -> Iterator[str]:
+    def _check_dead_drivers(self) -> Iterator[Violation]:
         is_calm = all(
             isinstance(action, plan_types.OperatorRequest) and action.operation in {"reset", "hold"}
             for action in self._plan.actions
@@ -290,13 +296,13 @@ class SimulationRun:
 
     async def _check_health(
         self, kernel: SimulatedKernel | None, may_be_unknown: Collection[Address] = ()
-    ) -> list[str]:
+    ) -> list[Violation]:
         for name, process in self._host.processes.items():  # a restarted one may not have updated its records yet
             try:
                 async with asyncio.timeout(_SETTLE_TIMEOUT_S):
                     await process.wait_ready()
             except TimeoutError:
-                return [f"progress: {name} does not become ready"]
+                return [Violation(Harm.UNKNOWN, f"progress: {name} does not become ready")]
         session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
         while True:  # a restarted kernel service may bind a driver during the reading
             works = list_working_functions(self._host.machine, kernel)
@@ -493,27 +499,29 @@ class SimulationRun:
             if self.loop.now > deadline:
                 if reply:
                     self._expiry_violations += [
-                        f"P2: lease {lease.id} did not expire after its holder died" for lease in reply.leases
+                        Violation(Harm.STUCK_MASK, f"P2: lease {lease.id} did not expire after its holder died")
+                        for lease in reply.leases
                     ]
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     # --- Final state ---
 
-    async def _wait_until_settled(self, before: HostState | None) -> HostState | str:
-        """Wait until nothing is pending, and return the host's state. On timeout, return a text of the pending work."""
+    async def _wait_until_settled(self, before: HostState | None) -> tuple[HostState, list[Violation]]:
+        """Wait until nothing is pending. Return the host's state and, on timeout, the work that was pending last."""
         quiet_s = 0.0
         deadline = self.loop.now + _SETTLE_TIMEOUT_S
-        last_pending = "no state was read"
-        while self.loop.now < deadline:
+        last_pending: list[Violation] = []
+        while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
             state = self.after = await self._read_host_state()
             pending_work = [*list_pending_work(before or state, state), *self._masks.list_remaining_masks()]
             quiet_s = 0.0 if pending_work else quiet_s + _POLL_INTERVAL_S
             if quiet_s >= _QUIET_PERIOD_S:
-                return state
-            last_pending = "; ".join(pending_work) or last_pending
-        return last_pending
+                return state, []
+            last_pending = pending_work or last_pending
+            if self.loop.now >= deadline:
+                return state, last_pending
 
     async def _read_host_state(self) -> HostState:
         machine = self._host.machine

@@ -2,13 +2,14 @@
 
 import multiprocessing
 import signal
-import traceback
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from typing import Final, Generic, NamedTuple, NoReturn, TypeVar
+
+from holdfast.services.laboratory.simulation.violation import Harm, Violation, describe_crash
 
 T = TypeVar("T")
 RUN_TIMEOUT_S: Final = 600.0  # real time; a run takes about a second
@@ -22,6 +23,11 @@ class AbortedRun(NamedTuple):
     seed: int
     reason: str
 
+    @property
+    def violation(self) -> Violation:
+        """The violation with which it fails."""
+        return Violation(Harm.UNKNOWN, self.reason)
+
 
 class AbortedRunError(Exception):
     """A run has crashed or hung, in a campaign that needs the result of every seed."""
@@ -30,14 +36,6 @@ class AbortedRunError(Exception):
 def raise_aborted_run(run: AbortedRun) -> NoReturn:
     """Raise AbortedRunError."""
     raise AbortedRunError(f"seed {run.seed}: {run.reason}")
-
-
-def describe_crash(error: BaseException) -> str:
-    """Return a violation whose first line names an exception, followed by its traceback."""
-    trace = "".join(traceback.format_exception(error)).rstrip()
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return f"crash: {error!r}\n{trace}"
 
 
 def map_seeds_in_workers(

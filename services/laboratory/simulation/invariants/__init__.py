@@ -2,5 +2,5 @@
 
 `history` and `completion` check the events of any run, including one with real processes. `registers` monitors each
 config write in a simulation. `final_state` compares the end of a run with its start, and `protect` checks mode protect.
-Each checker returns its violations as sentences that begin with the number of the guarantee.
+Each checker returns violations, and says for each whether it is harm.
 """

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event
@@ -42,7 +43,7 @@ def check_run_completed(
     swapped: Iterable[CardSwap] = (),
     forgotten: Collection[Address] = (),
     journals: Iterable[RecoveryRecord] = (),
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     """Check the chronological history of a finished run.
 
     `swapped` gives the time at which each function's card was swapped. `forgotten` are removed functions whose records
@@ -65,7 +66,7 @@ def check_run_completed(
         yield from _check_not_resumed_on_swapped_card(history, at, function)
 
 
-def _check_leases_end(history: Iterable[Event]) -> Iterator[str]:
+def _check_leases_end(history: Iterable[Event]) -> Iterator[Violation]:
     priorities: dict[str | None, str] = {}
     open_leases: dict[str | None, Address] = {}
     for event in history:
@@ -79,19 +80,25 @@ def _check_leases_end(history: Iterable[Event]) -> Iterator[str]:
                 holder == _FABRIC_HOLDER_NAME
             ):
                 yield (
-                    f"P7: the fabric service took over {event.lease} only {silent_s} s after its holder's last "
-                    "heartbeat"
+                    Violation(
+                        Harm.NONE,
+                        f"P7: the fabric service took over {event.lease} only {silent_s} s after its holder's last "
+                        "heartbeat",
+                    )
                 )
             case events.RecoveryWaiting(blocking_lease=behind) if priorities.get(behind) == "slot_operation":
-                yield f"P5: {event.lease} waited for the slot operation {behind}"
-    yield from (f"P10: no event reports the end of {lease} on {port}" for lease, port in open_leases.items())
+                yield Violation(Harm.NONE, f"P5: {event.lease} waited for the slot operation {behind}")
+    yield from (
+        Violation(Harm.NONE, f"P10: no event reports the end of {lease} on {port}")
+        for lease, port in open_leases.items()
+    )
 
 
 def _check_callbacks_complete(
     history: Iterable[Event],
     forgotten: Collection[Address],
     completed: Collection[tuple[str | None, Address, str | None]],
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     # For each function: the open sequences, each with the lease under which it began.
     awaited: defaultdict[Address, dict[str, str | None]] = defaultdict(dict)
     released_at: dict[Address, datetime] = {}
@@ -118,7 +125,9 @@ def _check_callbacks_complete(
                 awaited.pop(function, None)
                 released_at[function] = event.at
     yield from (
-        f"P3: the driver of {waiting} received {step}, but not the callback that completes it"
+        Violation(
+            Harm.LOST_CARD, f"P3: the driver of {waiting} received {step}, but not the callback that completes it"
+        )
         for waiting, open_callbacks in awaited.items()
         for step, lease in open_callbacks.items()
         if waiting not in forgotten and (lease, waiting, step) not in completed
@@ -158,7 +167,7 @@ def _find_predecessor_leases(history: Iterable[Event]) -> dict[str, str | None]:
     return {lease: data.continues for lease, data in progress if lease and data and data.continues}
 
 
-def _check_errors_recovered(history: Iterable[Event], topology: Topology) -> Iterator[str]:
+def _check_errors_recovered(history: Iterable[Event], topology: Topology) -> Iterator[Violation]:
     """Yield a violation for each uncorrectable error that no lease covered."""
     pending: dict[Address, str] = {}
     covered: dict[str | None, frozenset[Address]] = {}
@@ -183,11 +192,12 @@ def _check_errors_recovered(history: Iterable[Event], topology: Topology) -> Ite
                 # The error came from the loss of a card that has since been removed.
                 pending = {address: event_type for address, event_type in pending.items() if address not in gone}
     yield from (
-        f"P3: {address} reported {event_type}, but was not recovered" for address, event_type in pending.items()
+        Violation(Harm.LOST_CARD, f"P3: {address} reported {event_type}, but was not recovered")
+        for address, event_type in pending.items()
     )
 
 
-def check_no_repeated_registration(history: Iterable[Event]) -> Iterator[str]:
+def check_no_repeated_registration(history: Iterable[Event]) -> Iterator[Violation]:
     """Check that no function is registered again without a removal (P3). A lost registry restarts the count.
 
     This does not apply if `hotplug` or NATS has died: a removal may then have been stored without an event.
@@ -197,13 +207,16 @@ def check_no_repeated_registration(history: Iterable[Event]) -> Iterator[str]:
         match event.read(EVENT_DATA_CLASSES[event.what]):
             case events.DeviceAdded(function=function, generation=generation):
                 if generations.get(function, generation) < generation:
-                    yield f"P3: {function} was registered again without a removal: generation {generation}"
+                    yield Violation(
+                        Harm.LOST_CARD,
+                        f"P3: {function} was registered again without a removal: generation {generation}",
+                    )
                 generations[function] = generation
             case events.DeviceRemoved(function=function):
                 generations.pop(function, None)
 
 
-def check_no_needless_recovery(history: Iterable[Event]) -> Iterator[str]:
+def check_no_needless_recovery(history: Iterable[Event]) -> Iterator[Violation]:
     """Check that no port had more DPC recoveries than containments (P9).
 
     This does not apply if `dpc` has died: it may have requested a recovery without publishing the containment.
@@ -216,12 +229,12 @@ def check_no_needless_recovery(history: Iterable[Event]) -> Iterator[str]:
             case events.RecoveryStarted() if event.cause == Cause.DPC:
                 contained[event.port] -= 1
                 if contained[event.port] < 0:
-                    yield f"P9: {event.port} had more DPC recoveries than DPC triggers"
+                    yield Violation(Harm.NONE, f"P9: {event.port} had more DPC recoveries than DPC triggers")
 
 
 def _check_not_resumed_on_swapped_card(
     history: Iterable[Event], swapped_at: datetime, swapped_function: Address
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     """Check that no driver was resumed on a card that was swapped before the last verification."""
     opened: dict[str | None, datetime] = {}
     verified: dict[str | None, datetime] = {}
@@ -235,4 +248,4 @@ def _check_not_resumed_on_swapped_card(
                 function == swapped_function and event.lease in opened and event.lease in verified
             ):
                 if opened[event.lease] < swapped_at < verified[event.lease]:
-                    yield f"P4: the driver of {function} was resumed on a different card"
+                    yield Violation(Harm.WRONG_DEVICE, f"P4: the driver of {function} was resumed on a different card")

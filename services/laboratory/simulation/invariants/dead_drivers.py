@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryProgress, RecoveryStarted
 from holdfast.shared.protocol.fabric import Verdict
@@ -19,7 +20,7 @@ class DeadDriver:
     last_seen: datetime
 
 
-def check_dead_drivers(deaths: Iterable[DeadDriver], history: Iterable[Event], *, is_calm: bool) -> Iterator[str]:
+def check_dead_drivers(deaths: Iterable[DeadDriver], history: Iterable[Event], *, is_calm: bool) -> Iterator[Violation]:
     """Yield the violations of the operations during all of which a driver was dead.
 
     `is_calm`: the run has no faults, no errors and no card moves, so nothing keeps a reset from succeeding.
@@ -38,9 +39,14 @@ def check_dead_drivers(deaths: Iterable[DeadDriver], history: Iterable[Event], *
             if verdict in {Verdict.KEPT, Verdict.REBOUND} and event.lease not in excused:
                 # The kernel service reads the state when it reads the log, and not for an earlier recovery of a series.
                 if event.service != "kernel" or _is_last_word(event, events, death):
-                    yield f"P10: {event.cause} ended with {death.function} {verdict}, although its driver had given up"
+                    yield Violation(
+                        Harm.FALSE_RESULT,
+                        f"P10: {event.cause} ended with {death.function} {verdict}, although its driver had given up",
+                    )
             elif is_calm and event.cause == Cause.USER_RESET and _is_target(start, death.function):
-                yield f"P3: a reset of {death.function} has not restarted the driver that had given up"
+                yield Violation(
+                    Harm.LOST_CARD, f"P3: a reset of {death.function} has not restarted the driver that had given up"
+                )
 
 
 def _is_state_unknown(event: Event) -> bool:

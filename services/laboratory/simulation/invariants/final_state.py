@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.pcie import Address
@@ -36,7 +37,7 @@ class FunctionState(msgspec.Struct, frozen=True):
 
     serial: int | None
     config_registers: tuple[tuple[str, int], ...]  # by register
-    transient_conditions: tuple[str, ...]
+    transient_conditions: tuple[Violation, ...]
 
 
 def read_slot_enables(machine: Machine) -> dict[Address, int]:
@@ -64,20 +65,25 @@ def read_function_state(function: SimulatedFunction) -> FunctionState:
     )
 
 
-def _list_transient_conditions(function: SimulatedFunction) -> Iterator[str]:
+def _list_transient_conditions(function: SimulatedFunction) -> Iterator[Violation]:
     get = function.get_register
     spec = function.spec
-    yield from (text for register, bit, text in _TRANSIENT_BITS if get(register) & bit)
+    address = function.address
+    yield from (
+        Violation(Harm.LOST_CARD, f"{address} {text}") for register, bit, text in _TRANSIENT_BITS if get(register) & bit
+    )
     if spec.is_bridge and get(reg.BRIDGE_CONTROL) & reg.BridgeControl.SECONDARY_BUS_RESET:
-        yield "holds its bus in reset"
+        yield Violation(Harm.LOST_CARD, f"{address} holds its bus in reset")
     if get(reg.UNCORRECTABLE_STATUS) & ~get(reg.UNCORRECTABLE_MASK):
-        yield "has uncorrectable errors"
+        yield Violation(Harm.LOST_CARD, f"{address} has uncorrectable errors")
     if spec.slot is None:
         return
     if _has_enabled_event_latched(get(reg.SLOT_CONTROL), get(reg.SLOT_STATUS)):
-        yield "has an enabled hotplug event pending, which blocks further interrupts"
+        yield Violation(
+            Harm.STUCK_MASK, f"{address} has an enabled hotplug event pending, which blocks further interrupts"
+        )
     if (get(reg.SLOT_CONTROL) & reg.POWER_INDICATOR) >> reg.POWER_INDICATOR_SHIFT == reg.Indicator.BLINK:
-        yield "has a blinking power indicator"
+        yield Violation(Harm.NONE, f"{address} has a blinking power indicator")
 
 
 def _has_enabled_event_latched(control: int, status: int) -> bool:
@@ -98,31 +104,37 @@ class HostState(msgspec.Struct, frozen=True, kw_only=True):
     leases: LeaseList | None  # None: the fabric does not respond
 
 
-def list_open_work(now: HostState) -> Iterator[str]:
-    """Yield a description of each lease, journal and callback that the services have not finished."""
+def list_open_work(now: HostState) -> Iterator[Violation]:
+    """Yield each lease, journal and callback that the services have not finished."""
     if now.leases is None:
-        yield "the fabric service does not respond"
+        yield Violation(Harm.UNKNOWN, "the fabric service does not respond")
         return
-    yield from (f"lease {lease.id} of {lease.holder} on {lease.port}" for lease in now.leases.leases)
+    yield from (
+        Violation(Harm.STUCK_MASK, f"lease {lease.id} of {lease.holder} on {lease.port}") for lease in now.leases.leases
+    )
     open_journals = (journal for journal in now.journals if journal.state is RecoveryState.OPEN)
     yield from (
-        f"P3: the driver callbacks of {record.lease} on {record.port} have not finished" for record in open_journals
+        Violation(Harm.LOST_CARD, f"P3: the driver callbacks of {record.lease} on {record.port} have not finished")
+        for record in open_journals
     )
     yield from (
-        f"P3: a callback for the driver of {function_address} is still pending"
+        Violation(Harm.LOST_CARD, f"P3: a callback for the driver of {function_address} is still pending")
         for function_address in sorted(now.leases.pending_callbacks.functions)
     )
 
 
-def list_pending_work(before: HostState, now: HostState) -> Iterator[str]:
-    """Yield a description of each operation that has not finished, on a host without a kernel."""
+def list_pending_work(before: HostState, now: HostState) -> Iterator[Violation]:
+    """Yield each operation that has not finished, on a host without a kernel."""
     yield from list_open_work(now)
     if now.leases is None:
         return
     quarantined = {quarantine.port for quarantine in now.leases.quarantines}
     for slot, enables in now.slot_enables.items():
         if slot in before.slot_enables and enables != before.slot_enables[slot] and slot not in quarantined:
-            yield f"P2: slot {slot} has enable bits {enables:#06x} instead of {before.slot_enables[slot]:#06x}"
+            yield Violation(
+                Harm.STUCK_MASK,
+                f"P2: slot {slot} has enable bits {enables:#06x} instead of {before.slot_enables[slot]:#06x}",
+            )
     yield from _list_registry_mismatches(now, quarantined)
 
 
@@ -133,23 +145,28 @@ def _is_quarantined(function: Address, now: HostState, ports: Collection[Address
     return function in ports
 
 
-def _list_registry_mismatches(now: HostState, quarantined: Collection[Address]) -> Iterator[str]:
+def _list_registry_mismatches(now: HostState, quarantined: Collection[Address]) -> Iterator[Violation]:
     """Yield the differences between the registry and the hardware."""
     present = {address for address, device in now.registry.items() if device.present}
     responding = {address for address in now.responding_functions if address.bus}  # root ports are no devices
-    yield from (f"P4: {function} responds but is not registered" for function in sorted(responding - present))
+    yield from (
+        Violation(Harm.LOST_CARD, f"P4: {function} responds but is not registered")
+        for function in sorted(responding - present)
+    )
     for function in sorted(present - responding):
         if not _is_quarantined(function, now, quarantined):
-            yield f"P4: {function} is registered but does not respond"
+            yield Violation(Harm.FALSE_RESULT, f"P4: {function} is registered but does not respond")
     for function, state in now.responding_functions.items():
         if not _is_quarantined(function, now, quarantined):
-            yield from (f"{function} {condition}" for condition in state.transient_conditions)
+            yield from state.transient_conditions
     for address in sorted(present & responding):
         if now.registry[address].identity.serial != now.responding_functions[address].serial:
-            yield f"P4: the card at {address} is not the registered one"
+            yield Violation(Harm.WRONG_DEVICE, f"P4: the card at {address} is not the registered one")
     for address in sorted(present):
         if now.registry[address].channel is not ChannelState.NORMAL:
-            yield f"P3: the I/O channel of {address} is still {now.registry[address].channel}"
+            yield Violation(
+                Harm.LOST_CARD, f"P3: the I/O channel of {address} is still {now.registry[address].channel}"
+            )
 
 
 def check_final_state(
@@ -159,7 +176,7 @@ def check_final_state(
     *,
     undisturbed: frozenset[Address],
     registry_lost: bool = False,
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     """Check that each undisturbed function has kept its configuration and its registration (P3).
 
     Rebinding a driver increases the generation. An event reports each rebind, unless hotplug died before publishing it;
@@ -175,7 +192,9 @@ def check_final_state(
         final = now.responding_functions[function].config_registers
         for (register, initial_value), (_, final_value) in zip(initial, final, strict=True):
             if initial_value != final_value:
-                yield f"P3: {register} of {function} is {final_value:#x}, and was {initial_value:#x}"
+                yield Violation(
+                    Harm.LOST_CARD, f"P3: {register} of {function} is {final_value:#x}, and was {initial_value:#x}"
+                )
     rebind_events: Counter[Address] = Counter()
     rebind_verdicts: Counter[Address] = Counter()
     for event in history:
@@ -190,12 +209,15 @@ def check_final_state(
         old_entry = before.registry[function]
         device = now.registry.get(function)
         if device is None or not device.present:
-            yield f"P3: {function} was not touched, but is no longer registered"
+            yield Violation(Harm.LOST_CARD, f"P3: {function} was not touched, but is no longer registered")
         elif (
             not registry_lost
             and not rebind_events[function] <= device.generation - old_entry.generation <= max_rebinds[function]
         ):
             yield (
-                f"P3: {function} was not touched, but was registered again: generation {old_entry.generation} -> "
-                f"{device.generation}"
+                Violation(
+                    Harm.LOST_CARD,
+                    f"P3: {function} was not touched, but was registered again: generation {old_entry.generation} -> "
+                    f"{device.generation}",
+                )
             )

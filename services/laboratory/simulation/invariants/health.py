@@ -5,6 +5,7 @@ from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.client import HostReading, Session, read_host
@@ -74,7 +75,7 @@ async def check_health(
     may_be_unknown: Collection[Address] = (),
     *,
     registry_lost: bool = False,
-) -> list[str]:
+) -> list[Violation]:
     """Compare the evaluator's result with the truth, and with its result for a dump of the same host.
 
     `may_be_unknown`: the functions about which the kernel log, as far as it was read in time, is not conclusive.
@@ -87,7 +88,7 @@ async def check_health(
         off = [port.function for port in reading.observation.ports if _is_off_without_records(port, reading)]
         works = {address: value for address, value in works.items() if not any(port.routes_to(address) for port in off)}
     needlessly_unknown = (
-        f"health: {finding.function} has no reason to be unknown: {finding.description}"
+        Violation(Harm.NONE, f"health: {finding.function} has no reason to be unknown: {finding.description}")
         for finding in reading.evaluation.findings
         if finding.check == RESULT_UNKNOWN_CHECK and Address.parse(finding.function) not in may_be_unknown
     )
@@ -99,14 +100,17 @@ def _is_off_without_records(port: HostPort, reading: HostReading) -> bool:
     return port.view is not None and not (port.view.powered or port.is_owned or has_records)
 
 
-def _compare_with_machine(reading: HostReading, works: Mapping[Address, bool]) -> Iterator[str]:
+def _compare_with_machine(reading: HostReading, works: Mapping[Address, bool]) -> Iterator[Violation]:
     """`audit` and `check` render the findings; `status`, `doctor` and the web UI render the ports."""
     ports = sorted(reading.assess().ports, key=lambda entry: -entry.port.function.secondary_bus)
     for address, is_working in works.items():
         above = [entry for entry in ports if entry.port.function.routes_to(address)]  # the nearest first
         if above[0].port.is_switched_off and above[0].port.quarantine is None:
             if above[0].assessment.health is Health.FAILED:
-                yield f"health: {address} is off on request, but its port is failed: {above[0].assessment.reason}"
+                yield Violation(
+                    Harm.FALSE_RESULT,
+                    f"health: {address} is off on request, but its port is failed: {above[0].assessment.reason}",
+                )
         elif is_working:
             yield from _check_not_failed(address, reading, above[0], works)
         else:
@@ -115,34 +119,42 @@ def _compare_with_machine(reading: HostReading, works: Mapping[Address, bool]) -
 
 def _check_not_failed(
     address: Address, reading: HostReading, nearest: AssessedPort, works: Mapping[Address, bool]
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     for finding in reading.evaluation.findings:
         if finding.function == str(address) and finding.health is Health.FAILED:
-            yield f"health: {address} works, but has the finding {finding.check}"
+            yield Violation(Harm.FALSE_RESULT, f"health: {address} works, but has the finding {finding.check}")
     # A function whose state is not known is missing from `works`.
     siblings = (device.function for device in nearest.devices if not device.identity.is_bridge)
     installed = (other for other in works if nearest.port.function.routes_to(other))
     if nearest.assessment.health is Health.FAILED and all(works.get(other) for other in (*siblings, *installed)):
-        yield f"health: {address} works, but its port is failed: {nearest.assessment.reason}"
+        yield Violation(
+            Harm.FALSE_RESULT, f"health: {address} works, but its port is failed: {nearest.assessment.reason}"
+        )
 
 
-def _check_not_healthy(address: Address, reading: HostReading, above: Sequence[AssessedPort]) -> Iterator[str]:
+def _check_not_healthy(address: Address, reading: HostReading, above: Sequence[AssessedPort]) -> Iterator[Violation]:
     blamed = (Address.parse(item.function) for item in reading.evaluation.findings if item.health is not Health.HEALTHY)
     if not (above[0].problems or any(is_at_or_below(address, top, reading.observation.functions) for top in blamed)):
-        yield f"health: {address} does not work, but has no finding"
+        yield Violation(Harm.FALSE_RESULT, f"health: {address} does not work, but has no finding")
     elif all(entry.assessment.health is Health.HEALTHY for entry in above):
-        yield f"health: {address} does not work, but its ports are healthy"
+        yield Violation(Harm.FALSE_RESULT, f"health: {address} does not work, but its ports are healthy")
 
 
-def _compare_with_dump(reading: HostReading, dump: HostDump) -> Iterator[str]:
+def _compare_with_dump(reading: HostReading, dump: HostDump) -> Iterator[Violation]:
     """Compare the findings about registers. A dump shows no quarantine, so it reports what one accounts for."""
     evaluation = reading.evaluation
     live = _select_comparable((*evaluation.findings, *(entry.finding for entry in evaluation.explained)))
     dumped = _select_comparable(evaluate(observe_dump(dump)).findings)
     # Nor does it show that a slot is polled, and so needs no interrupt.
     dumped -= {(str(port.function.address), "masked") for port in reading.observation.ports if port.is_protected}
-    yield from (f"health: only the live host has {check} at {function}" for function, check in sorted(live - dumped))
-    yield from (f"health: only the dump has {check} at {function}" for function, check in sorted(dumped - live))
+    yield from (
+        Violation(Harm.FALSE_RESULT, f"health: only the live host has {check} at {function}")
+        for function, check in sorted(live - dumped)
+    )
+    yield from (
+        Violation(Harm.FALSE_RESULT, f"health: only the dump has {check} at {function}")
+        for function, check in sorted(dumped - live)
+    )
 
 
 def _select_comparable(findings: Iterable[AuditFinding]) -> set[tuple[str, str]]:

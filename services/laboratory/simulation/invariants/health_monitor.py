@@ -9,6 +9,7 @@ from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.base.errors import Failure
 from holdfast.shared.client import HostReading, Session, read_host
@@ -43,7 +44,7 @@ class HealthMonitor:
         kernel: SimulatedKernel | None,
         unharmed: frozenset[Address],
     ) -> None:
-        self.violations: dict[str, None] = {}
+        self.violations: dict[Violation, None] = {}
         self._session = session
         self._machine = machine
         self._kernel = kernel
@@ -100,7 +101,7 @@ class HealthMonitor:
         }
         self._accused = {function: count for function, count in self._accused.items() if works.get(function)}
 
-    def _compare(self, reading: HostReading, before: Mapping[Address, bool]) -> Iterator[str]:
+    def _compare(self, reading: HostReading, before: Mapping[Address, bool]) -> Iterator[Violation]:
         self._update(works := self._read_truth())
         self._forget_excused(reading)
         failures = [item for item in reading.evaluation.findings if item.health is Health.FAILED]
@@ -109,8 +110,11 @@ class HealthMonitor:
             if function in self._failed and not (own or _is_unknown(path, reading)):
                 leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
                 yield (
-                    f"health: {function} was failed ({self._failed[function]}), has not worked, "
-                    f"and is not failed ({leases})"
+                    Violation(
+                        Harm.FALSE_RESULT,
+                        f"health: {function} was failed ({self._failed[function]}), has not worked, "
+                        f"and is not failed ({leases})",
+                    )
                 )
             direct = _list_device_checks(own, path)
             if not (own or _is_leased(path, reading)):
@@ -118,7 +122,9 @@ class HealthMonitor:
             elif direct and function not in self._changed and works.get(function) is before.get(function) is False:
                 self._record_failure(function, direct, reading)
             if direct and function in self._unharmed:
-                yield f"health: {function} was only reset or held, but has the finding {direct[0]}"
+                yield Violation(
+                    Harm.FALSE_RESULT, f"health: {function} was only reset or held, but has the finding {direct[0]}"
+                )
             yield from self._check_working(
                 function, own if works.get(function) and before.get(function) else [], reading
             )
@@ -176,7 +182,9 @@ class HealthMonitor:
             self._unwitnessed[function] = self._find_device(function)
         self._failed[function] = checks[0]
 
-    def _check_working(self, function: Address, findings: list[AuditFinding], reading: HostReading) -> Iterator[str]:
+    def _check_working(
+        self, function: Address, findings: list[AuditFinding], reading: HostReading
+    ) -> Iterator[Violation]:
         """No service reads a device under a lease, so its failure may last until the lease has closed."""
         checks = [item.check for item in findings if item.function == str(function)]
         is_leased = _is_leased(self._paths[function], reading)
@@ -185,7 +193,7 @@ class HealthMonitor:
             return
         self._accused[function] = self._accused.get(function, 0) + 1
         if self._accused[function] > _IDLE_READINGS_TO_NOTICE:
-            yield f"health: {function} works, but keeps the finding {checks[0]}"
+            yield Violation(Harm.FALSE_RESULT, f"health: {function} works, but keeps the finding {checks[0]}")
 
 
 def _is_leased(path: tuple[Address, ...], reading: HostReading) -> bool:

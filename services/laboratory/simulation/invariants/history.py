@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from holdfast.services.fabric.ledger.state import FABRIC_HOLDER_NAME
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import events
@@ -27,10 +28,10 @@ _PORT_RESET_BITS: Final = (
 )
 
 
-def check_events_well_formed(history: Iterable[Event]) -> list[str]:
+def check_events_well_formed(history: Iterable[Event]) -> list[Violation]:
     """Check that each event's data matches its type (P10), because the other checks skip unreadable events."""
     return [
-        f"P10: malformed {event.what} event: {event.data}"
+        Violation(Harm.NONE, f"P10: malformed {event.what} event: {event.data}")
         for event in history
         if event.read(EVENT_DATA_CLASSES[event.what]) is None
     ]
@@ -57,9 +58,9 @@ def _is_reset_write(function: Function | None, write: events.RegisterAccess) -> 
     )
 
 
-def check_p1_mask_before_reset(history: Sequence[Event], topology: Topology) -> list[str]:
+def check_p1_mask_before_reset(history: Sequence[Event], topology: Topology) -> list[Violation]:
     """Check that every reset write of the fabric is covered by an open lease, and that its slot is masked."""
-    violations: list[str] = []
+    violations: list[Violation] = []
     live: dict[str, Address] = {}
     masked: dict[str, set[Address]] = {}
     for event in history:
@@ -82,16 +83,16 @@ def check_p1_mask_before_reset(history: Sequence[Event], topology: Topology) -> 
 
 def _check_reset_is_covered(
     function: Function, lease: str, port: Address | None, masked: set[Address], topology: Topology
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     if port is None:
-        yield f"P1: {function.address} was reset without a live lease: {lease or 'none'}"
+        yield Violation(Harm.LOST_CARD, f"P1: {function.address} was reset without a live lease: {lease or 'none'}")
     elif function not in topology.subtree(port):
-        yield f"P1: {function.address} is outside the subtree of {lease}"
+        yield Violation(Harm.WRONG_DEVICE, f"P1: {function.address} is outside the subtree of {lease}")
     elif function.hotplug_capable and function.address not in masked:
-        yield f"P1: {function.address} was not masked when it was reset under {lease}"
+        yield Violation(Harm.LOST_CARD, f"P1: {function.address} was not masked when it was reset under {lease}")
 
 
-def check_p2_close_order(history: Iterable[Event], topology: Topology) -> list[str]:
+def check_p2_close_order(history: Iterable[Event], topology: Topology) -> list[Violation]:
     """Check that each lease closed after `resume`, and restored the enables that it had saved.
 
     A slot may be unmasked with a latched event that is deliberately left, or after its events were cleared and
@@ -117,7 +118,11 @@ def check_p2_close_order(history: Iterable[Event], topology: Topology) -> list[s
             case events.LeaseUnmasked(verdict=verdict, latched=latched, enables=enables):
                 unmasked.setdefault(lease, {})[event.port] = enables
                 if verdict == "restore" and latched:
-                    violations.append(f"P2: {event.port} was unmasked with hotplug events pending: {latched:#06x}")
+                    violations.append(
+                        Violation(
+                            Harm.LOST_CARD, f"P2: {event.port} was unmasked with hotplug events pending: {latched:#06x}"
+                        )
+                    )
             case events.LeaseClosed() if lease in saved:
                 gone = handed_over.get(lease, set())
                 violations += _check_enables_restored(lease, saved[lease], unmasked.get(lease, {}), gone)
@@ -125,24 +130,28 @@ def check_p2_close_order(history: Iterable[Event], topology: Topology) -> list[s
                 expired.add(lease)
             # A frozen holder may still begin a step of a lease that it has lost. Its driver calls are fenced.
             case events.RecoveryStep(step="resume") if lease in unmasked and lease not in expired:
-                violations.append(f"P2: {lease} was unmasked before its drivers resumed")
+                violations.append(Violation(Harm.NONE, f"P2: {lease} was unmasked before its drivers resumed"))
     return violations
 
 
 def _check_enables_restored(
     lease: str, saved: dict[Address, int], restored: dict[Address, int | None], handed_over: set[Address]
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     due = saved.keys() - handed_over
     done = restored.keys() - handed_over
     if due != done:
-        yield f"P2: {lease} unmasked {sorted(map(str, done))}, but had masked {sorted(map(str, due))}"
+        yield Violation(
+            Harm.STUCK_MASK, f"P2: {lease} unmasked {sorted(map(str, done))}, but had masked {sorted(map(str, due))}"
+        )
     for port in sorted(due & done):
         enables = restored[port]
         if enables not in {saved[port], None}:
-            yield f"P2: {port} was restored to enable bits {enables:#06x} instead of {saved[port]:#06x}"
+            yield Violation(
+                Harm.STUCK_MASK, f"P2: {port} was restored to enable bits {enables:#06x} instead of {saved[port]:#06x}"
+            )
 
 
-def check_p6_no_overlapping_recoveries(history: Iterable[Event], topology: Topology) -> list[str]:
+def check_p6_no_overlapping_recoveries(history: Iterable[Event], topology: Topology) -> list[Violation]:
     """Check that no two recoveries overlapped: the upper one must preempt the lower one, or wait."""
     violations = []
     history = tuple(history)
@@ -162,7 +171,7 @@ def check_p6_no_overlapping_recoveries(history: Iterable[Event], topology: Topol
         match event.read(EVENT_DATA_CLASSES[event.what]):
             case events.LeaseOpened(priority="recovery") as opened:
                 violations += [
-                    f"P6: {lease} on {event.port} overlaps {other} on {port}"
+                    Violation(Harm.NONE, f"P6: {lease} on {event.port} overlaps {other} on {port}")
                     for other, port in live.items()
                     if other != lease
                     and _subtrees_overlap(port, event.port, topology)
@@ -184,7 +193,7 @@ def _subtrees_overlap(first: Address, other: Address, topology: Topology) -> boo
     return not set.isdisjoint(*subtrees)
 
 
-def check_firmware_registers_untouched(history: Iterable[Event], topology: Topology) -> list[str]:
+def check_firmware_registers_untouched(history: Iterable[Event], topology: Topology) -> list[Violation]:
     """Check that on a firmware-first host, AER and DPC registers were written only under EDR leases."""
     if not topology.firmware_first:
         return []
@@ -200,7 +209,10 @@ def check_firmware_registers_untouched(history: Iterable[Event], topology: Topol
             case events.LeaseAcknowledged() as acknowledged:
                 writes = (acknowledged,)
         violations += [
-            f"firmware-owned register {write.offset:#x} of {write.function} was written: {event.what}"
+            Violation(
+                Harm.WRONG_DEVICE,
+                f"firmware-owned register {write.offset:#x} of {write.function} was written: {event.what}",
+            )
             for write in writes
             if write.verb in _WRITE_VERBS and _is_firmware_owned(write, topology)
         ]
@@ -215,7 +227,7 @@ def _is_firmware_owned(write: events.RegisterAccess, topology: Topology) -> bool
     return any(base and base <= write.offset < base + size for base, size in blocks)
 
 
-def check_p6_one_mask_per_slot(history: Iterable[Event]) -> list[str]:
+def check_p6_one_mask_per_slot(history: Iterable[Event]) -> list[Violation]:
     """Check that no slot was masked by two leases at once, whatever their causes."""
     violations = []
     masking: dict[Address, str | None] = {}
@@ -225,26 +237,30 @@ def check_p6_one_mask_per_slot(history: Iterable[Event]) -> list[str]:
                 for slot in slots:
                     other = masking.setdefault(slot.port, event.lease)
                     if other != event.lease:
-                        violations.append(f"P6: {slot.port} is masked by {other} and {event.lease}")
+                        violations.append(
+                            Violation(Harm.STUCK_MASK, f"P6: {slot.port} is masked by {other} and {event.lease}")
+                        )
             case events.LeaseClosed() | events.LeasePreempted():
                 masking = {port: lease for port, lease in masking.items() if lease != event.lease}
     return violations
 
 
-def check_p7_no_write_after_close(history: Iterable[Event]) -> list[str]:
+def check_p7_no_write_after_close(history: Iterable[Event]) -> list[Violation]:
     """Check that nothing was written under a lease that had closed."""
     violations = []
     ended: set[str | None] = set()
     for event in history:
         match event.read(EVENT_DATA_CLASSES[event.what]):
             case events.LeaseExecuted() | events.LeaseMasked() if event.lease in ended:
-                violations.append(f"P7: {event.what} under the closed lease {event.lease}")
+                violations.append(
+                    Violation(Harm.WRONG_DEVICE, f"P7: {event.what} under the closed lease {event.lease}")
+                )
             case events.LeaseClosed() | events.LeasePreempted():
                 ended.add(event.lease)
     return violations
 
 
-def check_p7_commands_executed_once(history: Iterable[Event]) -> list[str]:
+def check_p7_commands_executed_once(history: Iterable[Event]) -> list[Violation]:
     """Check that no command of a slot operation ran twice: a retry must only repeat the reply."""
     executions = Counter(
         (event.lease, executed.sequence)
@@ -252,13 +268,13 @@ def check_p7_commands_executed_once(history: Iterable[Event]) -> list[str]:
         if event.cause == Cause.SLOT_OPERATION and (executed := event.read(events.LeaseExecuted)) is not None
     )
     return [
-        f"P7: command {n} of {lease} was executed {times} times"
+        Violation(Harm.WRONG_DEVICE, f"P7: command {n} of {lease} was executed {times} times")
         for (lease, n), times in executions.items()
         if times > 1
     ]
 
 
-def check_history(history: Iterable[Event], topology: Topology) -> list[str]:
+def check_history(history: Iterable[Event], topology: Topology) -> list[Violation]:
     """Sort the events of one run by time, and check P1, P2, P6, P7 and P10 over them."""
     history = sorted(history, key=lambda event: event.at)
     return [

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelDeviceList, KernelPciDevice
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Lease, Priority, Role
@@ -21,7 +22,7 @@ class IncarnationMonitor:
     """Compares each action of Holdfast with the ground truth. It never reads the incarnations that a lease stores."""
 
     def __init__(self, devices: KernelDeviceList, list_leases: Callable[[], list[Lease]]) -> None:
-        self.violations: dict[str, None] = {}
+        self.violations: dict[Violation, None] = {}
         self._devices = devices
         self._list_leases = list_leases
         self._decided: dict[str, set[KernelPciDevice]] = {}  # by lease id
@@ -59,7 +60,12 @@ class IncarnationMonitor:
         covering = [lease.id for lease in self._list_leases() if lease.port in path and lease.role is not Role.KERNEL]
         for lease in [lease_id] if lease_id in self._decided else covering:
             if device not in self._decided.get(lease or "", {device}):
-                self.violations[f"P12: {action} has reached {device.address}, which the kernel had added since"] = None
+                self.violations[
+                    Violation(
+                        Harm.WRONG_DEVICE,
+                        f"P12: {action} has reached {device.address}, which the kernel had added since",
+                    )
+                ] = None
 
     def check_write(self, address: Address, offset: int, data: bytes) -> None:
         """Check a config write before the hardware applies it."""
@@ -76,7 +82,9 @@ class IncarnationMonitor:
         is_address = offset == reg.BAR[0].offset and value in _BAR_ADDRESSES
         # Sizing puts back whatever the BAR had, which after a reset is its default.
         if is_address and value not in {self._devices.get_assigned_bar(address), *device.function.spec.bar_defaults}:
-            self.violations[f"P12: {address} has got another address than the kernel had assigned"] = None
+            self.violations[
+                Violation(Harm.LOST_CARD, f"P12: {address} has got another address than the kernel had assigned")
+            ] = None
 
     def _list_bridge_actions(
         self, bridge: KernelPciDevice, offset: int, value: int, before: int

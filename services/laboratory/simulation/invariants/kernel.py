@@ -6,6 +6,7 @@ from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.shared.handover.card import read_card
 from holdfast.shared.handover.reading import CardKind
@@ -29,7 +30,7 @@ class SlotMonitor:
 
     def __init__(self, kernel: SimulatedKernel, *, faults: bool) -> None:
         self._has_faults = faults
-        self.violations: dict[tuple[str, Address], str] = {}
+        self.violations: dict[tuple[str, Address], Violation] = {}
         self._kernel = kernel
         self._pulled_since: dict[Address, float] = {}
         self._deadlines: dict[Address, float] = {}
@@ -67,14 +68,14 @@ class SlotMonitor:
         for slot, since in self._pulled_since.items():
             self._deadlines[slot] = deadline_s = max(self._find_deadline_s(slot), self._deadlines.get(slot, 0.0))
             if now - since > deadline_s:
-                self.violations["P8", slot] = (
-                    f"P8: the card in {slot} was not removed within {deadline_s:g} s of being pulled"
+                self.violations["P8", slot] = Violation(
+                    Harm.NONE, f"P8: the card in {slot} was not removed within {deadline_s:g} s of being pulled"
                 )
         self._deadlines = {slot: self._deadlines[slot] for slot in pulled}
         for slot, since in self._unattended_since.items():
             if now - since > _UNATTENDED_SLOT_DEADLINE_S:
-                self.violations["P2", slot] = (
-                    f"P2: {slot} had neither pciehp nor hotplug for {_UNATTENDED_SLOT_DEADLINE_S:g} s"
+                self.violations["P2", slot] = Violation(
+                    Harm.STUCK_MASK, f"P2: {slot} had neither pciehp nor hotplug for {_UNATTENDED_SLOT_DEADLINE_S:g} s"
                 )
 
     def _find_deadline_s(self, port: Address) -> float:
@@ -116,24 +117,26 @@ def find_slots_with_pciehp(kernel: SimulatedKernel, port: Address) -> list[Addre
     return [address for address in slots if kernel.devices.function_responds(address)]
 
 
-def check_drivers_unbound(kernel: SimulatedKernel, port: Address) -> Iterator[str]:
+def check_drivers_unbound(kernel: SimulatedKernel, port: Address) -> Iterator[Violation]:
     """Yield each driver that is bound below a port when a tool starts that was to run without any."""
     for device in kernel.devices.devices_below(port):
         if device.driver is not None:
-            yield f"P1: a tool has started while {device.driver} was still bound to {device.address}"
+            yield Violation(
+                Harm.LOST_CARD, f"P1: a tool has started while {device.driver} was still bound to {device.address}"
+            )
 
 
 def check_no_use_overlooked(
     kernel: SimulatedKernel, uses: Iterable[Use], unbound_before: Collection[Address]
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     """Yield each use that should have refused a hold: its driver is bound as the tool starts, or was until the hold."""
     for use in uses:
         unbound = None if use.function in unbound_before else kernel.unbound_drivers.get(use.function)
         if kernel.has_driver(use.function) or (unbound is not None and unbound.driver is not None):
-            yield f"P1: a tool has started although {use.function} was in use"
+            yield Violation(Harm.LOST_DATA, f"P1: a tool has started although {use.function} was in use")
 
 
-def check_no_needless_removal(kernel: SimulatedKernel) -> Iterator[str]:
+def check_no_needless_removal(kernel: SimulatedKernel) -> Iterator[Violation]:
     """Yield each removal of a device that was not disturbed, and whose recoveries did not fail.
 
     pciehp may remove a device because of a recovery, as in Linux alone. A hold replaces a drive whose driver has given
@@ -147,7 +150,9 @@ def check_no_needless_removal(kernel: SimulatedKernel) -> Iterator[str]:
         if device.was_unbound_dead and by_holdfast:
             continue
         if not device.hot_added:
-            yield f"P3: {description}, although it was not touched and no recovery of it had failed"
+            yield Violation(
+                Harm.LOST_CARD, f"P3: {description}, although it was not touched and no recovery of it had failed"
+            )
             continue
         left_with_another = any(
             abs(other_at - at) < _CARD_REMOVAL_S and (other in path or other.address.shares_device(device.address))
@@ -157,23 +162,23 @@ def check_no_needless_removal(kernel: SimulatedKernel) -> Iterator[str]:
         requests = (asked_at for above in path for asked_at in kernel.switched_off.get(above.address, ()))
         is_switched_off = any(0 <= at - asked_at < _CARD_REMOVAL_S for asked_at in requests)
         if by_holdfast and not (left_with_another or is_switched_off):
-            yield f"P4: {description}, although nothing had changed since it was added"
+            yield Violation(Harm.LOST_CARD, f"P4: {description}, although nothing had changed since it was added")
 
 
-def check_drivers_work(kernel: SimulatedKernel) -> Iterator[str]:
+def check_drivers_work(kernel: SimulatedKernel) -> Iterator[Violation]:
     """Yield each device that a hold or a reset has left without its driver, or with one that does not know of it."""
     for address, device in sorted(kernel.devices.by_address.items()):
         if device.was_disturbed or device.was_recovered or device.is_dead or device.function.spec.driver is None:
             continue
         if device.driver is None:
-            yield f"P3: {address} has been left without its driver"
+            yield Violation(Harm.LOST_CARD, f"P3: {address} has been left without its driver")
         elif device.has_missed_reset:
-            yield f"P3: {address} was reset, but its driver has not set it up again"
+            yield Violation(Harm.LOST_CARD, f"P3: {address} was reset, but its driver has not set it up again")
 
 
 def check_recoveries_recorded(
     kernel: SimulatedKernel, history: Iterable[Event], died: Collection[Address] = ()
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     """Yield the differences between the kernel's recoveries and their records: one each, with its cause and result.
 
     `died`: the functions whose driver has given up. They fail even if the kernel's recovery succeeds.
@@ -186,10 +191,16 @@ def check_recoveries_recorded(
     ran = Counter((recovery.port, str(recovery.cause)) for recovery in kernel.recovery.finished)
     recorded = Counter((event.port, str(event.cause)) for event, _ in records)
     for port, cause in sorted((ran - recorded) | (recorded - ran)):
-        yield f"P10: {port} had {ran[port, cause]} recoveries with cause {cause}, and {recorded[port, cause]} records"
+        yield Violation(
+            Harm.NONE,
+            f"P10: {port} had {ran[port, cause]} recoveries with cause {cause}, and {recorded[port, cause]} records",
+        )
     succeeded = Counter(recovery.port for recovery in kernel.recovery.finished if recovery.succeeded)
     kept = Counter(event.port for event, closed in records if Verdict.KEPT in closed.verdicts.values())
-    yield from (f"P10: a failed recovery of {port} is recorded as successful" for port in sorted(kept - succeeded))
+    yield from (
+        Violation(Harm.FALSE_RESULT, f"P10: a failed recovery of {port} is recorded as successful")
+        for port in sorted(kept - succeeded)
+    )
     failures = Counter(recovery.port for recovery in kernel.recovery.finished if not recovery.succeeded)
     # The log does not show which result is whose, so the failure of one counts for both.
     concurrent = [recovery for recovery in kernel.recovery.finished if recovery.was_concurrent]
@@ -202,23 +213,35 @@ def check_recoveries_recorded(
             verdict is Verdict.FAILED and Address.parse(name) not in died for name, verdict in closed.verdicts.items()
         )
     )
-    yield from (f"P10: a successful recovery of {port} is recorded as failed" for port in sorted(failed - failures))
+    yield from (
+        Violation(Harm.FALSE_RESULT, f"P10: a successful recovery of {port} is recorded as failed")
+        for port in sorted(failed - failures)
+    )
 
 
-def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Address, Device]) -> Iterator[str]:
+def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Address, Device]) -> Iterator[Violation]:
     """Yield the differences between the device records and the kernel's devices."""
     present = {address for address, device in registry.items() if device.present}
     enumerated = {address for address in kernel.devices.by_address if address.bus}  # root ports are no devices
     responding = set(filter(kernel.devices.function_responds, enumerated))
-    yield from (f"P4: the kernel has {function}, but it is not registered" for function in sorted(responding - present))
-    yield from (f"P4: {function} is registered, but the kernel lacks it" for function in sorted(present - enumerated))
+    yield from (
+        Violation(Harm.FALSE_RESULT, f"P4: the kernel has {function}, but it is not registered")
+        for function in sorted(responding - present)
+    )
+    yield from (
+        Violation(Harm.FALSE_RESULT, f"P4: {function} is registered, but the kernel lacks it")
+        for function in sorted(present - enumerated)
+    )
     for function in sorted(present & responding):
         device = kernel.devices.by_address[function]
         if not device.function.spec.is_bridge and registry[function].driver != device.driver:
-            yield f"P10: {function} has the driver {device.driver}, but its record has {registry[function].driver}"
+            yield Violation(
+                Harm.FALSE_RESULT,
+                f"P10: {function} has the driver {device.driver}, but its record has {registry[function].driver}",
+            )
 
 
-def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -> Iterator[str]:
+def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -> Iterator[Violation]:
     """Yield the slots in the wrong hands: only an occupied one in mode protect may lack pciehp."""
     for address, slot in kernel.slots.items():
         if not kernel.devices.function_responds(address):
@@ -229,14 +252,18 @@ def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -
         if slot.is_bound and not slot.has_card:
             must_be_protected &= slot.was_unbound and not kernel.devices.is_contained(address)
         if mode is Mode.PROTECT and not topology.control(address).is_protected:
-            yield f"P2: {address} is not among the slots that mode protect has chosen"
+            yield Violation(Harm.NONE, f"P2: {address} is not among the slots that mode protect has chosen")
         elif slot.is_bound is must_be_protected:
-            yield f"P2: {address} has devices, but is not protected" if slot.is_bound else f"P2: {address} lacks pciehp"
+            yield (
+                Violation(Harm.NONE, f"P2: {address} has devices, but is not protected")
+                if slot.is_bound
+                else Violation(Harm.STUCK_MASK, f"P2: {address} lacks pciehp")
+            )
         elif slot.is_bound and not slot.has_notifications:
-            yield f"P2: {address} has pciehp, but is still masked"
+            yield Violation(Harm.STUCK_MASK, f"P2: {address} has pciehp, but is still masked")
 
 
-def check_kernel_matches_hardware(kernel: SimulatedKernel) -> Iterator[str]:
+def check_kernel_matches_hardware(kernel: SimulatedKernel) -> Iterator[Violation]:
     """Yield the differences between the kernel's devices and the cards, in the slots that Holdfast has had."""
     devices = kernel.devices
     for address, slot in kernel.slots.items():
@@ -254,7 +281,7 @@ def check_kernel_matches_hardware(kernel: SimulatedKernel) -> Iterator[str]:
         for gone in sorted(known.keys() - cards.keys()):
             # Linux alone misses a pull that has made it reset the switch.
             if not (slot.is_bound and slot.had_card_at_bind and known[gone].recovery_failed):
-                yield f"P4: the kernel still has {gone}, which was pulled"
+                yield Violation(Harm.FALSE_RESULT, f"P4: the kernel still has {gone}, which was pulled")
         # Only the kernel may release containment.
         is_contained = hardware.get_register(reg.DPC_STATUS) & reg.DpcStatus.TRIGGER
         is_off = hardware.get_register(reg.SLOT_CONTROL) & reg.SlotControl.POWER_OFF and address in kernel.switched_off
@@ -265,13 +292,15 @@ def check_kernel_matches_hardware(kernel: SimulatedKernel) -> Iterator[str]:
 
 def _compare_device_with_card(
     kernel: SimulatedKernel, card: SimulatedFunction, device: KernelPciDevice | None
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     if device is None:
-        yield f"P4: {card.address} is present, but the kernel has no device for it"
+        yield Violation(Harm.LOST_CARD, f"P4: {card.address} is present, but the kernel has no device for it")
     elif device.link_change_ignored_by_pciehp:
         return
     elif device.function.spec.serial_number != card.spec.serial_number:
         if not device.is_in_first_recovery:  # pciehp alone ignores that swap too
-            yield f"P4: {card.address} was swapped, but the kernel still has the old device"
+            yield Violation(
+                Harm.WRONG_DEVICE, f"P4: {card.address} was swapped, but the kernel still has the old device"
+            )
     elif kernel.devices.has_lost_bars(device) and not device.recovery_failed:
-        yield f"P4: {card.address} was reset, but the kernel has not configured it again"
+        yield Violation(Harm.LOST_CARD, f"P4: {card.address} was reset, but the kernel has not configured it again")

@@ -7,6 +7,7 @@ import msgspec
 from holdfast.services.laboratory.simulation.kernel.host_kernel import SimulatedHostKernel
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.laboratory.simulation.kernel.messages import describe_enumeration
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.client import HostReading
 from holdfast.shared.diagnosis import classify_line, list_losses
 from holdfast.shared.health import Health, health_rank
@@ -49,7 +50,7 @@ class LogComparison:
             elif driver := self._host.driver_name(function.address):
                 yield f"{driver} {function.address}: enabling device (0000 -> 0002)"
 
-    def compare(self, reading: HostReading) -> Iterator[str]:
+    def compare(self, reading: HostReading) -> Iterator[Violation]:
         """Yield the differences. The two read at different moments, so there are none while the host is changing."""
         log = self._kernel.devices.messages.kmsg
         states = reading.observation.drivers
@@ -78,7 +79,10 @@ class LogComparison:
             # The service knows that the driver may be newer than the failure. A first `check` assumes that it is not.
             is_doubted = any(item.check == RESULT_UNKNOWN_CHECK for item in related)
             if logged is not Health.DEGRADED and health_rank(logged) > health_rank(shown) and not is_doubted:
-                yield f"health: {loss.function} is {shown} in status, but {logged} in check: {loss.description}"
+                yield Violation(
+                    Harm.FALSE_RESULT,
+                    f"health: {loss.function} is {shown} in status, but {logged} in check: {loss.description}",
+                )
 
     def _are_related(self, finding: AuditFinding, address: Address) -> bool:
         other = Address.parse(finding.function)

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
@@ -38,10 +39,13 @@ class MaskMonitor:
             if current != masked and int.from_bytes(data, "little") & bits == masked:
                 self._originals.setdefault((address, register, bits), current)
 
-    def list_remaining_masks(self) -> Iterator[str]:
+    def list_remaining_masks(self) -> Iterator[Violation]:
         """Yield each of these bits that does not have its original value, on a port that responds."""
         responding = frozenset(self._machine.enumerate_addresses())
         for (address, register, bits), original in self._originals.items():
             port = self._machine.find_reachable(address) if address in responding else None
             if port is not None and (value := port.get_register(register) & bits) != original:
-                yield f"P2: the bits {bits:#x} of {register.name} of {address} are {value:#x}, and were {original:#x}"
+                yield Violation(
+                    Harm.STUCK_MASK,
+                    f"P2: the bits {bits:#x} of {register.name} of {address} are {value:#x}, and were {original:#x}",
+                )

@@ -6,6 +6,7 @@ Neither events nor the ledger are consulted, only the Slot Control register of e
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
 
@@ -28,7 +29,7 @@ class ConfigWriteMonitor:
         `find_pciehp` returns the slots at and below a port to which a kernel has pciehp bound.
         """
         self._find_pciehp = find_pciehp
-        self.violations: list[str] = []
+        self.violations: list[Violation] = []
         self.reset_count = 0
         self.being_removed: set[Address] = set()  # ports losing their card faster than a service can notice
         # Slots without presence pins that an operator has escalated. Only a reset tells a dead link from no card.
@@ -44,9 +45,11 @@ class ConfigWriteMonitor:
         self.reset_count += 1
         may_be_empty = function.address in self.being_removed or function.address in self.probed_slots
         if not may_be_empty and self._is_reset_of_empty_slot(function, offset):
-            self.violations.append(f"P8: {function.address} was reset although its slot is empty")
+            self.violations.append(Violation(Harm.NONE, f"P8: {function.address} was reset although its slot is empty"))
         for slot in self._unmasked_slots(function):
-            self.violations.append(f"P1: {function.address} was reset while slot {slot} was not masked")
+            self.violations.append(
+                Violation(Harm.LOST_CARD, f"P1: {function.address} was reset while slot {slot} was not masked")
+            )
 
     def _is_reset_write(self, function: Function, offset: int, value: int) -> bool:
         """Return whether the write takes the link down, or releases a containment."""

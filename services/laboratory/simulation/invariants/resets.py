@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.pcie import Address
@@ -57,16 +58,16 @@ class ResetMonitor:
             self._reset_before_lease.pop(call.function, None)
             self._reset_under_lease.pop(call.function, None)
 
-    def check_resets_happened(self, history: Sequence[Event]) -> Iterator[str]:
+    def check_resets_happened(self, history: Sequence[Event]) -> Iterator[Violation]:
         """Yield each reset that reports success for a function which has not been reset meanwhile."""
         for function, lease, start, end in list_successful_resets(history):
             is_port = function in self._counts and self._counts[function][0].spec.is_port  # of a lost card
             if not is_port and not any(start <= at <= end for at in self._reset_times[function]):
-                yield f"P13: {lease} reports success, but {function} was not reset"
+                yield Violation(Harm.FALSE_RESULT, f"P13: {lease} reports success, but {function} was not reset")
 
     def check_drivers_told(
         self, kernel: SimulatedKernel | None, is_shown_failed: Callable[[Address], bool]
-    ) -> Iterator[str]:
+    ) -> Iterator[Violation]:
         """Yield each running driver whose function has lost its state under a lease, and that does not know."""
         drivers = self._machine.board.drivers
         for address, function in self._reset_under_lease.items():
@@ -81,4 +82,4 @@ class ResetMonitor:
                     device is not None and device.has_missed_reset and not (device.is_dead or device.is_stopped)
                 )
             if is_unaware:
-                yield f"P13: {address} was reset under a lease, but its driver was not told"
+                yield Violation(Harm.LOST_CARD, f"P13: {address} was reset under a lease, but its driver was not told")

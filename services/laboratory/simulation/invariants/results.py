@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Hashable, Iterator, Sequence
 from datetime import datetime
 
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.history.outage import find_final_verdicts
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
@@ -14,7 +15,7 @@ from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.fabric import FunctionResult, Verdict
 
 
-def check_results_published_once(history: Sequence[Event]) -> Iterator[str]:
+def check_results_published_once(history: Sequence[Event]) -> Iterator[Violation]:
     """Yield each result that a service has published more than once."""
     counts: Counter[tuple[str, str, Address, Hashable]] = Counter()
     for event in history:
@@ -22,7 +23,7 @@ def check_results_published_once(history: Sequence[Event]) -> Iterator[str]:
             counts[event.service, event.what, event.port, subject] += 1
     for (service, what, port, subject), count in counts.items():
         if count > 1:
-            yield f"P10: {service} has published {what} of {port} {count} times: {subject}"
+            yield Violation(Harm.NONE, f"P10: {service} has published {what} of {port} {count} times: {subject}")
 
 
 def _identify_result(event: Event) -> Hashable | None:
@@ -39,7 +40,7 @@ def _identify_result(event: Event) -> Hashable | None:
     return None
 
 
-def check_one_result_each(history: Sequence[Event], lost: Container[str | None] = ()) -> Iterator[str]:
+def check_one_result_each(history: Sequence[Event], lost: Container[str | None] = ()) -> Iterator[Violation]:
     """Yield each operation of the coordinator that has started, and has no result or several. For a finished run.
 
     `lost`: the leases whose start and journal NATS has lost with its storage. These may have no result.
@@ -52,7 +53,10 @@ def check_one_result_each(history: Sequence[Event], lost: Container[str | None] 
             and event.service != "kernel"
             and results[event.lease] not in allowed
         ):
-            yield f"P13: {event.lease} ({event.cause}) has started, and has {results[event.lease]} results"
+            yield Violation(
+                Harm.FALSE_RESULT,
+                f"P13: {event.lease} ({event.cause}) has started, and has {results[event.lease]} results",
+            )
 
 
 def list_successful_resets(history: Sequence[Event]) -> Iterator[tuple[Address, str | None, datetime, datetime]]:
@@ -72,7 +76,7 @@ def list_successful_resets(history: Sequence[Event]) -> Iterator[tuple[Address, 
                     yield function, event.lease, event.at, end.at
 
 
-def check_generations_published_once(history: Sequence[Event]) -> Iterator[str]:
+def check_generations_published_once(history: Sequence[Event]) -> Iterator[Violation]:
     """Yield each device that was added or removed twice. This does not apply if NATS has lost the registry."""
     counts: Counter[tuple[str, Address, int]] = Counter()
     for event in history:
@@ -80,10 +84,12 @@ def check_generations_published_once(history: Sequence[Event]) -> Iterator[str]:
             counts[event.what, change.function, change.generation] += 1
     for (what, function, generation), count in counts.items():
         if count > 1:
-            yield f"P10: {what} of {function}, generation {generation}, was published {count} times"
+            yield Violation(
+                Harm.NONE, f"P10: {what} of {function}, generation {generation}, was published {count} times"
+            )
 
 
-def check_kept_is_true(history: Sequence[Event]) -> Iterator[str]:
+def check_kept_is_true(history: Sequence[Event]) -> Iterator[Violation]:
     """Yield each `device.kept` that another result of its lease contradicts."""
     outcomes: dict[str | None, dict[str, tuple[str, ...]]] = {}
     closings: defaultdict[str | None, list[Event]] = defaultdict(list)
@@ -99,7 +105,10 @@ def check_kept_is_true(history: Sequence[Event]) -> Iterator[str]:
         verdicts = find_final_verdicts(closings[event.lease])
         result = _find_contradiction(str(kept.function), outcomes.get(event.lease, {}), verdicts)
         if result is not None:
-            yield f"P10: {kept.function} is reported as kept, although it was {result} after lease {event.lease}"
+            yield Violation(
+                Harm.FALSE_RESULT,
+                f"P10: {kept.function} is reported as kept, although it was {result} after lease {event.lease}",
+            )
 
 
 def _find_contradiction(

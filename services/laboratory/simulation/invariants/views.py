@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.client import Session
 from holdfast.shared.history.lease_log import LeaseLogBuilder
 from holdfast.shared.history.operations import UNKNOWN_REQUESTER, HistoryRow, RowBuilder
@@ -37,11 +38,11 @@ def _list_masked_ports(some_events: Iterable[Event]) -> set[Address]:
     return {slot.port for masked in masks for slot in masked.slots if slot.responded}
 
 
-async def check_lease_views(session: Session, history: Sequence[Event]) -> list[str]:
+async def check_lease_views(session: Session, history: Sequence[Event]) -> list[Violation]:
     """Check that each reset in the log and the timeline of a lease comes after the masks that covered it."""
     if not any(map(_is_reset, history)):
         return []
-    violations: list[str] = []
+    violations: list[Violation] = []
     for lease in dict.fromkeys(event.lease for event in history if event.what is EventType.RECOVERY_STARTED):
         violations += await _check_stored_lease(session, lease, history)
     continuing = (event.lease for event in history if getattr(event.read(RecoveryProgress), "continues", None))
@@ -50,14 +51,14 @@ async def check_lease_views(session: Session, history: Sequence[Event]) -> list[
     return violations
 
 
-async def _check_stored_lease(session: Session, lease: str | None, history: Sequence[Event]) -> list[str]:
+async def _check_stored_lease(session: Session, lease: str | None, history: Sequence[Event]) -> list[Violation]:
     if not any(event.lease == lease and event.what is EventType.LEASE_OPENED for event in history):
         return []
     record = await find_lease_record(session, lease)
     return list(_check_lease_view(record.lease, record.events, history))
 
 
-def _check_lease_view(lease: str, recorded: Sequence[Event], history: Sequence[Event]) -> Iterator[str]:
+def _check_lease_view(lease: str, recorded: Sequence[Event], history: Sequence[Event]) -> Iterator[Violation]:
     shown = [line.event for line in LeaseLogBuilder(lease, recorded).stored_lines()]
     timeline = build_timeline(recorded, lease)
     for position, reset in enumerate(shown):
@@ -65,15 +66,21 @@ def _check_lease_view(lease: str, recorded: Sequence[Event], history: Sequence[E
             continue
         covering = _list_masked_ports(event for event in history if event.lease == reset.lease and event.at < reset.at)
         for port in sorted(covering - _list_masked_ports(shown[:position])):
-            yield f"P10: the log of {lease} shows a reset at {reset.port} without the mask of {port} before it"
+            yield Violation(
+                Harm.FALSE_RESULT,
+                f"P10: the log of {lease} shows a reset at {reset.port} without the mask of {port} before it",
+            )
         reset_s = (reset.at - timeline.started).total_seconds()
         bars = {lane.name: lane.bars for lane in timeline.lanes}
         for port in sorted(covering) if reset_s >= 0 else ():
             if not any(bar.start - _TOLERANCE_S <= reset_s <= bar.end for bar in bars.get(f"mask {port}", ())):
-                yield f"P10: the timeline of {lease} shows a reset at {reset.port} outside the mask of {port}"
+                yield Violation(
+                    Harm.FALSE_RESULT,
+                    f"P10: the timeline of {lease} shows a reset at {reset.port} outside the mask of {port}",
+                )
 
 
-def check_history_rows(history: Sequence[Event], request_count: int) -> list[str]:
+def check_history_rows(history: Sequence[Event], request_count: int) -> list[Violation]:
     """Check the device and the client that each row names. `request_count`: the requests that clients have sent."""
     builder = RowBuilder()
     rows = [*(row for event in history for row in builder.add_event(event)), *builder.finish()]
@@ -81,11 +88,16 @@ def check_history_rows(history: Sequence[Event], request_count: int) -> list[str
     # Simulated clients have no keys. An escalation sends many requests, but is one row.
     named = Counter(row.what for row in rows if row.actor == UNKNOWN_REQUESTER)
     if named.total() > request_count:
-        violations.append(f"P10: the history names a client in {dict(named)}, but there were {request_count} requests")
+        violations.append(
+            Violation(
+                Harm.FALSE_RESULT,
+                f"P10: the history names a client in {dict(named)}, but there were {request_count} requests",
+            )
+        )
     return violations
 
 
-def _check_claim(row: HistoryRow, history: Sequence[Event]) -> Iterator[str]:
+def _check_claim(row: HistoryRow, history: Sequence[Event]) -> Iterator[Violation]:
     claim = next((verdict for text, verdict in _VERDICT_BY_CLAIM.items() if row.outcome.startswith(text)), None)
     if claim is None or row.lease is None or row.device is None:
         return
@@ -97,9 +109,12 @@ def _check_claim(row: HistoryRow, history: Sequence[Event]) -> Iterator[str]:
     if row.is_escalation and claim is Verdict.FAILED and verdict is Verdict.REMOVED:
         return  # it has removed the device for an enumeration, and has failed to bring it back
     if verdict is not claim:
-        yield f'P10: the history says "{row.outcome}" of {row.device}, whose verdict in {row.lease} is {verdict}'
+        yield Violation(
+            Harm.FALSE_RESULT,
+            f'P10: the history says "{row.outcome}" of {row.device}, whose verdict in {row.lease} is {verdict}',
+        )
     elif claim is Verdict.KEPT and _is_switched_off(row, history):
-        yield f'P10: the history says "{row.outcome}" of {row.device}, whose slot is off'
+        yield Violation(Harm.FALSE_RESULT, f'P10: the history says "{row.outcome}" of {row.device}, whose slot is off')
 
 
 def _is_change_of(event: Event, function: Address) -> bool:

@@ -83,7 +83,6 @@ class SimulatedKernel:
         self.state_files: dict[str, bytes] = {}  # its other files there
         self.blocked: set[Address] = set()  # functions with a config access that waits for a reset
         self.has_kprobes = False  # with which the fabric knows the port of each recovery
-        self.crashes: list[str] = []  # exceptions in this model
         self._context = context
         self._tasks: set[asyncio.Task[Any]] = set()
         self._unbound_error_services: dict[Address, PortService] = {}
@@ -128,7 +127,7 @@ class SimulatedKernel:
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.crashes.append(f"the kernel model crashed: {error!r}")
+            task.get_loop().call_exception_handler({"message": "a kernel thread has crashed", "exception": error})
 
     def _kernel_time(self) -> float:
         """Return the kernel's time: the clock of the calling service may drift."""

@@ -123,25 +123,27 @@ RELEASE: Final = (DPC + reg.DPC_STATUS.offset, int(reg.DpcStatus.TRIGGER))
 @pytest.mark.parametrize("bit", [RESET, RELEASE])
 def test_p1_is_violated_by_a_reset_without_lease_mask_or_scope(bit: tuple[int, int]) -> None:
     assert not check_p1_mask_before_reset([opened("a"), masked("a"), wrote("a", *bit)], TOPOLOGY)
-    assert "not masked" in check_p1_mask_before_reset([opened("a"), wrote("a", *bit)], TOPOLOGY)[0]
-    assert "without a live lease" in check_p1_mask_before_reset([wrote("a", *bit)], TOPOLOGY)[0]
-    assert "outside" in check_p1_mask_before_reset([opened("a"), masked("a"), wrote("a", *bit, OTHER)], TOPOLOGY)[0]
+    assert "not masked" in check_p1_mask_before_reset([opened("a"), wrote("a", *bit)], TOPOLOGY)[0].text
+    assert "without a live lease" in check_p1_mask_before_reset([wrote("a", *bit)], TOPOLOGY)[0].text
+    assert (
+        "outside" in check_p1_mask_before_reset([opened("a"), masked("a"), wrote("a", *bit, OTHER)], TOPOLOGY)[0].text
+    )
 
 
 def test_p2_is_violated_by_wrong_enables_pending_events_or_early_unmask() -> None:
     closed = build_event(events.LeaseClosed, 9, lease="a")
     assert not check_p2_close_order([masked("a"), unmasked("a", 0x1008, 1), closed], TOPOLOGY)
-    assert "instead of 0x1008" in check_p2_close_order([masked("a"), unmasked("a", 0, 1), closed], TOPOLOGY)[0]
-    assert "had masked" in check_p2_close_order([masked("a"), closed], TOPOLOGY)[0]
-    assert "with hotplug events pending" in check_p2_close_order([unmasked("a", 0x1008, latched=8)], TOPOLOGY)[0]
+    assert "instead of 0x1008" in check_p2_close_order([masked("a"), unmasked("a", 0, 1), closed], TOPOLOGY)[0].text
+    assert "had masked" in check_p2_close_order([masked("a"), closed], TOPOLOGY)[0].text
+    assert "with hotplug events pending" in check_p2_close_order([unmasked("a", 0x1008, latched=8)], TOPOLOGY)[0].text
     resume = build_event(events.RecoveryStep, 2, lease="a", step="resume")
-    assert "before its drivers resumed" in check_p2_close_order([unmasked("a", 0, 1), resume], TOPOLOGY)[0]
+    assert "before its drivers resumed" in check_p2_close_order([unmasked("a", 0, 1), resume], TOPOLOGY)[0].text
     entered = build_event(events.QuarantineEntered, 1, lease="a", port=PORT, held_by="dpc")
     assert not check_p2_close_order([masked("a"), entered, closed], TOPOLOGY)
 
 
 def test_p6_is_violated_by_overlapping_recoveries() -> None:
-    assert "P6" in check_p6_no_overlapping_recoveries([opened("a"), opened("b")], TOPOLOGY)[0]
+    assert "P6" in check_p6_no_overlapping_recoveries([opened("a"), opened("b")], TOPOLOGY)[0].text
     assert not check_p6_no_overlapping_recoveries([opened("a"), opened("b", OTHER)], TOPOLOGY)
     assert not check_p6_no_overlapping_recoveries(
         [opened("a"), opened("b"), build_event(events.LeasePreempted, lease="a", successor="b")], TOPOLOGY
@@ -158,7 +160,7 @@ def test_firmware_owned_registers_are_written_only_during_edr() -> None:
         "firmware-owned"
         in check_firmware_registers_untouched([opened("a", cause="aer_fatal"), wrote("a", status, 1)], firmware_first)[
             0
-        ]
+        ].text
     )
     assert not check_firmware_registers_untouched([opened("a", cause="edr"), wrote("a", status, 1)], firmware_first)
     assert not check_firmware_registers_untouched([opened("a", cause="dpc"), wrote("a", *RESET)], firmware_first)
@@ -170,4 +172,4 @@ def test_firmware_owned_registers_are_written_only_during_edr() -> None:
 def test_undecodable_event_is_a_failure() -> None:
     valid = opened("a")
     assert not check_events_well_formed([valid])
-    assert "P10" in check_events_well_formed([msgspec.structs.replace(valid, data={})])[0]
+    assert "P10" in check_events_well_formed([msgspec.structs.replace(valid, data={})])[0].text

@@ -8,7 +8,7 @@ from .guest import Guest, boot_guest, retry_set_up
 from .qemu import QemuExitedError
 from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2, reset_with_setpci
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 def test_the_kernel_drives_its_slots_and_cards(guest: Guest) -> None:

@@ -13,7 +13,7 @@ from .catalogue import GuestPool
 from .faults import FAULTS, Fault
 from .kernels import Kernel
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from holdfast.shared.keys.link import HubLink
 
 from .guest import boot_guest
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 A, B = "4c4c4544-0042-3510-8052-b4c04f4e3532", "4c4c4544-0042-3510-8052-b4c04f4e3533"
 READ = """
 import msgspec, pathlib

@@ -15,7 +15,7 @@ from .guest import Guest
 from .holdfast import Holdfast
 from .slots import CARD_1
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.GUARD
 SETTINGS: Final = {"HOLDFAST_RECONCILE_S": "3000"}  # the periodic comparison of the whole host is no part of a hold
 _EXTRA_PORTS: Final = range(0x10, 0x18)  # device numbers; each has a card with eight functions

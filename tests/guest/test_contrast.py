@@ -14,7 +14,7 @@ from .links import LinkPorts
 from .packages import UnavailableError
 from .slots import CARD_1, SLOT_1, reset_with_setpci
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.GUARD
 HOTPLUG: Final = "/sys/bus/pci_express/drivers/pciehp"
 

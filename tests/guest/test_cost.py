@@ -19,7 +19,7 @@ from .holdfast import Holdfast
 from .manual_reset import MANUAL_SCRIPT, READY_S, RESET, RESET_S
 from .slots import CARD_1, SLOT_1
 
-pytestmark = pytest.mark.timeout(900)  # the first to run fetches the kernel
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(900)]
 MODE: Final = Mode.GUARD
 RUNS: Final = 5
 _NOW: Final = "read -r now _ < /proc/uptime; echo $now"

@@ -11,7 +11,7 @@ from .guest import Guest
 from .holdfast import Holdfast
 from .slots import CARD_1, SLOT_1, reset_with_setpci
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.GUARD
 
 

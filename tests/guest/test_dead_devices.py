@@ -16,7 +16,7 @@ from .packages import UnavailableError
 from .recovery.bed import RecoveryBed, boot_recovery_bed
 from .recovery.model import Card
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 PORT, DRIVE = Card.NVME.port, Card.NVME.function
 CONTROLLERS = f"/sys/bus/pci/devices/{DRIVE}/nvme"
 PCIEHP = "/sys/bus/pci_express/drivers/pciehp"

@@ -13,7 +13,7 @@ from .guest import Guest
 from .holdfast import Holdfast
 from .slots import SLOT_1, reset_with_setpci
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 MODE: Final = Mode.GUARD
 SETTINGS: Final = {"HOLDFAST_ALLOWED_S": "40", "HOLDFAST_OWNER_S": "40"}  # many registers on an emulated CPU
 DEVICES: Final = (

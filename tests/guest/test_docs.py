@@ -21,7 +21,7 @@ from .recovery.bed import RecoveryBed
 from .recovery.model import Card, Platform
 from .selftest_rig import RUN_S, SETTINGS, install_injector
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 HOST: Final = "node1"
 _TOOL: Final = "#!/bin/sh\nsleep 1\n"
 _PATH: Final = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -48,9 +48,7 @@ def test_the_reset_of_a_script_loses_no_file(drives):
 
 @repeated
 @pytest.mark.usefixtures("_round")
-@pytest.mark.parametrize(
-    "presence", [pytest.param(name, marks=[pytest.mark.long_guest] * ("LTSSM" in name)) for name in PRESENCES]
-)
+@pytest.mark.parametrize("presence", PRESENCES)
 def test_a_drive_that_is_swapped_during_a_recovery_gets_no_write(drives, presence):
     assert drives.swap_in_recovery(*PRESENCES[presence]) == Harm()
     closed = [event for event in drives.holdfast.run_json("history") if event["what"] == "recovery.closed"]
@@ -83,7 +81,6 @@ def test_no_file_system_can_be_mounted_between_the_check_and_the_unbind(drives):
     assert (code, mount.wait()[0] != 0) == (0, True), output
 
 
-@pytest.mark.long_guest
 def test_a_slot_never_takes_the_name_of_a_protected_one(drives):
     guest = drives.guest
     drives.holdfast.wait_for_slots(PLAIN.port, PINS.port)
@@ -102,7 +99,6 @@ def test_a_slot_never_takes_the_name_of_a_protected_one(drives):
     drives.links.act("seat", PINS.port)
 
 
-@pytest.mark.long_guest
 def test_the_second_watchdog_returns_the_slots_if_the_fabric_dies_with_all_its_processes(drives):
     guest, holdfast = drives.guest, drives.holdfast
     holdfast.wait_for_slots(*(bay.port for bay in BAYS))
@@ -118,7 +114,6 @@ def test_the_second_watchdog_returns_the_slots_if_the_fabric_dies_with_all_its_p
     holdfast.start("fabric")
 
 
-@pytest.mark.long_guest
 @pytest.mark.parametrize("bay", [PINS, PLAIN], ids=["power controller", "none"])
 def test_a_card_that_root_has_removed_stays_removed_when_the_fabric_stops(drives, bay):
     guest, holdfast = drives.guest, drives.holdfast
@@ -144,5 +139,5 @@ def test_a_suspend_waits_for_pciehp_and_a_read_of_its_file_does_not(drives):
 
 def test_a_drive_that_is_swapped_during_a_suspend_gets_no_write(drives):
     if drives.kernel.version in {"5.10", "6.1"}:
-        pytest.skip("this pciehp compares no card; test_system_disk.py shows that the fabric then replaces it")
+        pytest.skip("not applicable: this pciehp compares no card; test_system_disk.py has that case")
     assert drives.swap_in_suspend() == Harm()

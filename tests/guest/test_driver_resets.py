@@ -20,7 +20,7 @@ from .links import MODULES, LinkPorts, load_modules, set_parameters
 
 ROUNDS = int(os.environ.get("ROUNDS", "20"))
 MAX_COLLISIONS = max(2, ROUNDS // 50)
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(600 + 30 * ROUNDS)]
+pytestmark = pytest.mark.timeout(600 + 30 * ROUNDS)
 PORT, OTHER_PORT, CARD, OTHER_CARD = "0000:00:08.0", "0000:00:09.0", "0000:01:00.0", "0000:02:00.0"
 DEVICES = (
     "pcie-root-port,id=slot1,addr=0x8,chassis=1,slot=1",

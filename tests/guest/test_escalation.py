@@ -29,7 +29,7 @@ from .kernels import Kernel
 from .links import LinkPorts, set_parameters
 from .server import writer
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 DEVICES = "/sys/bus/pci/devices"
 MODES = (Mode.GUARD, Mode.PROTECT, Mode.OWN, None)  # None: --local
 ROUNDS, FIRST_ROUND = int(os.environ.get("ROUNDS", "1")), int(os.environ.get("FIRST_ROUND", "0"))
@@ -292,7 +292,7 @@ def test_mounted_drive_is_refused_and_a_lost_one_is_found_by_its_name(server: Se
 @pytest.mark.parametrize("server", [Mode.GUARD], indirect=True)
 def test_drive_that_nvmet_exports_is_in_use(server: Server, kernel: Kernel) -> None:
     if not kernel.modules("nvme-loop"):
-        pytest.skip("this kernel has no loop transport; use GUEST_KERNEL=6.12")
+        pytest.skip("not applicable: this kernel has no loop transport; use GUEST_KERNEL=6.12")
     disk = server.disk(FIXED)
     server.guest.run(
         "mountpoint -q /sys/kernel/config || mount -t configfs none /sys/kernel/config; cd /sys/kernel/config/nvmet && "

@@ -10,7 +10,7 @@ from .guest import Guest
 from .holdfast import REPOSITORY
 from .slots import CARD_1, SLOT_1
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 SUITE = f"{sys.executable} -m pytest -p no:cacheprovider tests/conformance/hardware -k 'this and host'"
 
 

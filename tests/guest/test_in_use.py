@@ -12,7 +12,7 @@ from .holdfast import Holdfast
 from .recovery.bed import RecoveryBed
 from .recovery.model import Card, Verdict
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 DEVICES: Final = "/sys/bus/pci/devices"
 NVME, NIC = Card.NVME, Card.NIC
 

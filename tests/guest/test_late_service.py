@@ -14,7 +14,7 @@ from .packages import UnavailableError
 from .recovery.bed import boot_recovery_bed
 from .recovery.model import NO_HANDLERS_FUNCTION, Card, Fault
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 ROUNDS = int(os.environ.get("ROUNDS", "3"))
 CARD = Card.SLOW
 CAUSE_BY_FAULT = {Fault.DPC: "dpc", Fault.FATAL: "aer_fatal"}

@@ -11,7 +11,7 @@ from holdfast.shared.protocol.fabric import Mode
 from .holdfast import REPOSITORY, precompile
 from .slots import CARD_1, SLOT_1
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE = Mode.PROTECT
 DEVICES = (
     "pcie-root-port,id=slot1,addr=0x8,chassis=1,slot=1,pref64-reserve=256M",

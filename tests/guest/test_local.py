@@ -13,7 +13,7 @@ from .manual_reset import MANUAL_SCRIPT, RESET
 from .packages import UnavailableError
 from .slots import CARD_1, SLOT_1, reset_with_setpci
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 HOLDFAST = f"{sys.executable} -m holdfast.services.console"
 HOLD = f"{HOLDFAST} hold --local {CARD_1} --drivers unbind --"
 # Resets the card when it is told to, like a firmware tool at the end of its work.

@@ -12,7 +12,7 @@ from .guest import boot_guest
 from .holdfast import REPOSITORY, precompile
 from .kernels import Kernel
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 PORT, CARD, OTHER_CARD = "0000:00:08.0", "0000:01:00.0", "0000:02:00.0"
 HOLD = f"{sys.executable} -m holdfast hold --local"
 RESET = f"setpci -s {PORT} BRIDGE_CONTROL=40:40; sleep 0.3; setpci -s {PORT} BRIDGE_CONTROL=0:40; sleep 1"

@@ -16,7 +16,7 @@ from .guest import Guest, config_diff
 from .holdfast import Holdfast
 from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.OBSERVE
 RECEIVER_ERROR: Final = 0x1
 MALFORMED_TLP: Final = 0x40000

@@ -13,7 +13,7 @@ from .guest import Guest, Process
 from .holdfast import Holdfast
 from .vfio_holder import start_vfio_holder
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 MODE: Final = Mode.GUARD
 ROUNDS: Final = 25
 CARD_BY_PORT: Final = {f"0000:00:{number + 7:02x}.0": f"0000:{number:02x}:00.0" for number in range(1, 5)}

@@ -15,7 +15,7 @@ from .guest import Guest
 from .holdfast import Holdfast
 from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.OWN
 SLOT_3, CARD_3 = "0000:00:0a.0", "0000:03:00.0"
 OWN: Final = (SLOT_1, SLOT_3)

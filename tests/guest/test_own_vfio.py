@@ -14,7 +14,7 @@ from .holdfast import Holdfast
 from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2
 from .vfio_holder import start_vfio_holder
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.OWN
 OWN: Final = (SLOT_1, SLOT_2)
 DEVICES: Final = ("intel-iommu", *SLOTS)

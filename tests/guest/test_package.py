@@ -15,7 +15,7 @@ from .guest import Guest
 from .packages import Suite
 from .slots import CARD_1
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 PARAMETERS: Final = "boot=systemd"
 _NO_KEY: Final = "requires a key; run as root"
 _DENIED: Final = "Permission denied"

@@ -14,7 +14,7 @@ from .guest import Guest
 from .held_tool import HeldTool
 from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 PARAMETERS: Final = "boot=systemd"
 DEVICES: Final = (*SLOTS, "e1000e,bus=slot2,id=slot2-card,romfile=")
 _FROZEN_S: Final = 60

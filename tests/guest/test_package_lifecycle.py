@@ -15,7 +15,7 @@ from .recovery.bed import boot_recovery_bed
 from .recovery.model import Card
 from .roots import build_root
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 # The versions of Linux, systemd and Python.
 VERSIONS: Final = {"debian-12": ("6.1", "252", "3.11"), "debian-13": ("6.12", "257", "3.13")}
 CONFIGURATION: Final = f"cat {SETTINGS} /etc/holdfast/nats.conf /etc/holdfast/keys/operator.nk"

@@ -16,7 +16,7 @@ from .packages import Suite, UnavailableError
 from .recovery.bed import boot_recovery_bed
 from .roots import build_root
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 LIBRARIES = "/usr/lib/holdfast/lib/python3.11/site-packages"
 # What RHEL's rules come to for Python's bytecode. Debian's fapolicyd cannot read the RPM database for the other files.
 FAPOLICYD_RULES = """

@@ -18,7 +18,7 @@ from .server.inventory import Inventory
 from .server.layout import BAY_A21, BAY_B21, BAYS, PROTECTED_PORTS, create_devices, delete_disks
 from .server.load import mounted, writing
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(1800)]
 SYSTEMS = {247: "systemd-247", 252: "debian-12"}
 # The two bays have the same slot number. The cause of a containment is `dpc`, also if the firmware has reported it.
 CAUSES = {BAY_A21: "dpc", BAY_B21: "aer_fatal"}

@@ -12,7 +12,7 @@ from .holdfast import run_holdfast
 from .links import LinkPorts
 from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 DEVICES = (
     "pcie-root-port,id=slot1,addr=0x8,chassis=1,slot=1",
     "e1000e,bus=slot1,id=slot1-card,romfile=",

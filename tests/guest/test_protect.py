@@ -156,7 +156,7 @@ def reset_under_a_hold(bed: RecoveryBed, holdfast: Holdfast, card: Card) -> None
 
 
 @pytest.mark.timeout(900 + 60 * ROUNDS)
-@pytest.mark.parametrize("reset", [contain, pytest.param(reset_under_a_hold, marks=pytest.mark.long_guest)])
+@pytest.mark.parametrize("reset", [contain, reset_under_a_hold])
 def test_a_card_that_is_not_ready_is_asked_only_for_its_vendor_id(bed: RecoveryBed, holdfast: Holdfast, reset) -> None:
     card, ready_s = Card.SLOW, 10
     bed.configure(driver_delay_s=2)
@@ -179,7 +179,6 @@ def test_a_card_that_is_not_ready_is_asked_only_for_its_vendor_id(bed: RecoveryB
     assert len(reads) > len(early), "the probes must see the reads of the ready card"
 
 
-@pytest.mark.long_guest
 def test_doctor_reports_each_port(holdfast: Holdfast) -> None:
     checks = {check["name"]: check for check in holdfast.run_json("doctor")}
     assert [checks[f"port {port}"]["says"].partition(";")[0] for port in PORTS] == ["protected"] * 3
@@ -188,7 +187,6 @@ def test_doctor_reports_each_port(holdfast: Holdfast) -> None:
     assert "service aer" not in checks
 
 
-@pytest.mark.long_guest
 @pytest.mark.usefixtures("holdfast")
 def test_p3_a_bus_reset_through_sysfs_keeps_the_mounted_filesystem(bed: RecoveryBed) -> None:
     directory = f"{DEVICES}/{Card.NVME.function}"
@@ -198,7 +196,6 @@ def test_p3_a_bus_reset_through_sysfs_keeps_the_mounted_filesystem(bed: Recovery
     assert damaged(outcomes) == {}
 
 
-@pytest.mark.long_guest
 def test_p4_a_link_drop_without_a_recovery_enumerates_the_card_again(bed: RecoveryBed, holdfast: Holdfast) -> None:
     device, added = bed.guest.inode(Card.NIC.function), len(events(holdfast, Card.NIC, EventType.DEVICE_ADDED))
     bed.links.act("drop", Card.NIC.port)
@@ -207,7 +204,6 @@ def test_p4_a_link_drop_without_a_recovery_enumerates_the_card_again(bed: Recove
     bed.guest.eventually(lambda: events(holdfast, Card.NIC, EventType.DEVICE_ADDED)[added:], "the registration")
 
 
-@pytest.mark.long_guest
 def test_a_device_removed_through_sysfs_stays_removed_until_a_rescan(bed: RecoveryBed, holdfast: Holdfast) -> None:
     card = Card.NIC
     removed, added = (
@@ -222,7 +218,6 @@ def test_a_device_removed_through_sysfs_stays_removed_until_a_rescan(bed: Recove
     bed.guest.eventually(lambda: events(holdfast, card, EventType.DEVICE_ADDED)[added:], "the registration")
 
 
-@pytest.mark.long_guest
 def test_hold_and_reset_keep_the_device_and_the_protection(bed: RecoveryBed, holdfast: Holdfast) -> None:
     card, device = Card.NIC, bed.guest.inode(Card.NIC.function)
     bed.guest.run(f"ip link set $(ls {DEVICES}/{card.function}/net) down")
@@ -237,7 +232,6 @@ def test_hold_and_reset_keep_the_device_and_the_protection(bed: RecoveryBed, hol
     assert bed.pciehp_ports() == set()
 
 
-@pytest.mark.long_guest
 @pytest.mark.parametrize("failure", ["killed", "frozen"])
 @pytest.mark.parametrize("service", ["hotplug", "fabric", "kernel", "coordinator"])
 def test_a_service_that_fails_during_a_recovery_costs_no_card_and_no_hotplug(
@@ -272,7 +266,6 @@ def test_a_service_that_fails_during_a_recovery_costs_no_card_and_no_hotplug(
     assert (bed.guest.inode(Card.NVME.function), bed.guest.inode(Card.SLOW.function)) == kept
 
 
-@pytest.mark.long_guest
 def test_p4_a_card_that_is_reset_while_the_fabric_is_dead_is_enumerated_again(bed: RecoveryBed) -> None:
     holdfast = bed.ensure_holdfast(Mode.PROTECT, **SETTINGS)
     device = bed.guest.inode(Card.NIC.function)
@@ -283,7 +276,6 @@ def test_p4_a_card_that_is_reset_while_the_fabric_is_dead_is_enumerated_again(be
     holdfast.start("fabric")
 
 
-@pytest.mark.long_guest
 def test_without_tracefs_recoveries_are_inferred_and_no_card_is_lost(bed: RecoveryBed) -> None:
     bed.stop_holdfast()
     bed.guest.run("for place in tracing debug; do /run/busybox mount -t tmpfs none /sys/kernel/$place; done")
@@ -297,7 +289,6 @@ def test_without_tracefs_recoveries_are_inferred_and_no_card_is_lost(bed: Recove
         bed.guest.run("/run/busybox umount /sys/kernel/tracing /sys/kernel/debug")
 
 
-@pytest.mark.long_guest
 def test_under_lockdown_recoveries_resets_and_holds_keep_the_card(bed: RecoveryBed) -> None:
     """This test comes last, because a test after it needs a new guest."""
     bed.stop_holdfast()

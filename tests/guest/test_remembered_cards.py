@@ -13,7 +13,7 @@ from holdfast.shared.protocol.fabric import Mode
 
 from .holdfast import run_holdfast
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 DRIVE_PORT, NIC_PORT, SPARE_PORT = "0000:00:08.0", "0000:00:09.0", "0000:00:0a.0"
 DRIVE, NIC, SPARE = "0000:01:00.0", "0000:02:00.0", "0000:03:00.0"

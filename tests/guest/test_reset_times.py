@@ -14,7 +14,7 @@ from .faults import KILL_CARD
 from .guest import Guest
 from .holdfast import Holdfast
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(1800)]
 MODE: Final = Mode.GUARD
 PORTS: Final = tuple(f"0000:00:{number:02x}.0" for number in range(8, 16))
 CARDS: Final = tuple(f"0000:{number:02x}:00.0" for number in range(1, 9))

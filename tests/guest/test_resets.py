@@ -11,7 +11,7 @@ from .guest import Guest
 from .holdfast import Holdfast
 from .slots import CARD_1, HOTPLUG_1, SLOT_1
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 MODE: Final = Mode.GUARD
 PARAMETERS: Final = "slub_debug=FZP,kmalloc-*"  # detects a use after free at once
 ROUNDS: Final = 3  # without protection the kernel crashed within six

@@ -9,7 +9,7 @@ from .guest import Guest
 from .holdfast import REPOSITORY
 from .slots import SLOT_1
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 PARAMETERS: Final = "pcie_ports=compat"  # no pciehp, so nothing else reacts to the link-down
 DEVICES: Final = (
     "pcie-root-port,id=top,addr=0x8,chassis=1,slot=1",

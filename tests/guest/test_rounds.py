@@ -28,7 +28,7 @@ from .vfio_holder import bind_to_vfio
 
 ROUNDS: Final = int(os.environ.get("ROUNDS", "3"))
 SEED: Final = int(os.environ.get("SEED", "1"))
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1200 + 300 * ROUNDS)]
+pytestmark = pytest.mark.timeout(1200 + 300 * ROUNDS)
 MODE: Final = Mode.GUARD
 SETTINGS: Final = {"HOLDFAST_ALLOWED_S": "40", "HOLDFAST_OWNER_S": "40"}  # the guest is heavily loaded
 # slub_debug detects a use after free at once.

@@ -11,7 +11,7 @@ from .guest import Guest
 from .holdfast import Holdfast
 from .lab import guest_lab_factory
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.OWN
 OWN: Final = ("0000:00:08.0", "0000:00:09.0", "0000:00:0a.0")
 # The same topology as tests/scenarios/host/host.toml.

@@ -16,7 +16,7 @@ from .packages import UnavailableError
 from .recovery.bed import RecoveryBed, boot_recovery_bed
 from .recovery.model import NO_HANDLERS_FUNCTION, Card, Fault
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 CARD: Final = Card.SLOW
 FUNCTIONS: Final = (CARD.function, NO_HANDLERS_FUNCTION)
 

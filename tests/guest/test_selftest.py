@@ -43,7 +43,6 @@ def test_a_nic_passes_every_step_and_is_left_as_it_was(bed, kernel):
     assert any(change["bits"].get("link_disable") for change in trace["changes"]), trace
 
 
-@pytest.mark.long_guest
 @pytest.mark.parametrize("is_locked_down", [False, True])  # lockdown lasts until the next boot
 def test_a_firmware_first_server_gets_a_recommendation_without_an_error(bed, is_locked_down):
     precompile()
@@ -53,7 +52,7 @@ def test_a_firmware_first_server_gets_a_recommendation_without_an_error(bed, is_
         guest.lock_down()
     read_methods = f"cat /sys/bus/pci/devices/{drive.function}/reset_method"
     if guest.start(read_methods).wait()[0]:
-        pytest.skip("this kernel has no reset_method")
+        pytest.skip("not applicable: this kernel has no reset_method")
     before = guest.inode(drive.function), guest.run(read_methods), guest.pciehp_ports()
     guest.run("dmesg -C")
 

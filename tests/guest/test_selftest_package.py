@@ -15,7 +15,7 @@ from .recovery.bed import boot_recovery_bed
 from .recovery.model import PORTS, Card, Platform
 from .selftest_rig import RECORD, RUN_S, Selftest, at_step, install_injector, results_of
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 STEPS = ("takeover", "kernel-reset", "hold", "bus-reset", "dpc", "fatal-error", "killed-client", "restored")
 NIC, NVME, SLOW = Card.NIC, Card.NVME, Card.SLOW
 NO_KERNEL_RESET = {"kernel-reset": "skipped"}  # for a driver without reset callbacks

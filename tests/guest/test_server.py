@@ -146,7 +146,6 @@ def is_undisturbed(guest, slot):
     return int(link, 16) & reg.LinkStatus.LINK_ACTIVE and not int(events, 16) & reg.SlotStatus.LINK_STATE_CHANGED
 
 
-@pytest.mark.long_guest
 def test_a_process_that_never_releases_its_card_delays_only_that_slot(server, holdfast):
     holdfast.wait_for_slots(NIC.port, SLOW.port)
     vm = start_vfio_holder(server.guest, NIC.function)
@@ -162,7 +161,6 @@ def test_a_process_that_never_releases_its_card_delays_only_that_slot(server, ho
     server.wait_until_settled()
 
 
-@pytest.mark.long_guest
 def test_a_driver_that_is_bound_and_unbound_in_a_loop_causes_no_removal(server, holdfast):
     holdfast.wait_for_slots(SLOW.port)
     device, function = server.guest.inode(SLOW.function), SLOW.function
@@ -173,7 +171,6 @@ def test_a_driver_that_is_bound_and_unbound_in_a_loop_causes_no_removal(server, 
     assert holdfast.run("status")[0] == 0
 
 
-@pytest.mark.long_guest
 @pytest.mark.usefixtures("holdfast")
 @pytest.mark.parametrize("pause_s", [0.05, 0.25, 0.6, 1.4])
 def test_a_card_that_bounces_ends_protected(server, pause_s):
@@ -187,7 +184,6 @@ def test_a_card_that_bounces_ends_protected(server, pause_s):
     assert interface(server) == "ens3"
 
 
-@pytest.mark.long_guest
 def test_power_off_and_on_go_through_pciehp(server, holdfast):
     server.set_nic(up=False)
     code, output = holdfast.run("power", "off", NIC.port)
@@ -200,17 +196,14 @@ def test_power_off_and_on_go_through_pciehp(server, holdfast):
     assert interface(server) == "ens3"
 
 
-@pytest.mark.long_guest
 def test_names_and_resources_are_those_of_linux_alone(server):
     assert [row for row in check_same(server) if not row.met] == []
 
 
-@pytest.mark.long_guest
 def test_restarts_lose_nothing(server):
     assert [row for row in check_restarts(server, restarts=3) if not row.met] == []
 
 
-@pytest.mark.long_guest
 @pytest.mark.timeout(3000)
 def test_slots_that_share_a_number_keep_their_names_through_restarts_and_holds(server):
     def read_names():
@@ -230,7 +223,6 @@ def test_slots_that_share_a_number_keep_their_names_through_restarts_and_holds(s
         assert read_names() == first, f"after restart {restart + 1}"
 
 
-@pytest.mark.long_guest
 def test_with_read_only_udev_rules_network_slots_stay_with_pciehp(server):
     server.stop_holdfast()
     server.guest.run("mkdir -p /run/udev/rules.d; mount -t tmpfs -o ro none /run/udev/rules.d")
@@ -243,7 +235,6 @@ def test_with_read_only_udev_rules_network_slots_stay_with_pciehp(server):
         server.guest.run("umount /run/udev/rules.d")
 
 
-@pytest.mark.long_guest
 def test_with_a_read_only_run_directory_all_slots_return_to_pciehp(server, holdfast):
     slots = server.inventory().hotplug_ports()
     server.guest.run("mount --bind /run/holdfast /run/holdfast; mount -o remount,bind,ro /run/holdfast")
@@ -255,7 +246,6 @@ def test_with_a_read_only_run_directory_all_slots_return_to_pciehp(server, holdf
     holdfast.wait_for_slots(*PROTECTED_PORTS)
 
 
-@pytest.mark.long_guest
 def test_p8_a_card_is_removed_while_the_fabric_is_frozen(server, holdfast):
     holdfast.freeze("fabric")
     try:
@@ -265,7 +255,6 @@ def test_p8_a_card_is_removed_while_the_fabric_is_frozen(server, holdfast):
     server.seat(NIC)
 
 
-@pytest.mark.long_guest
 def test_a_card_that_its_driver_switches_off_is_kept(server, holdfast):
     """The kernel never clears the flag that makes pciehp ignore the port, so this test comes last."""
     slot, parameters = SLOW, "/sys/module/own_power/parameters"

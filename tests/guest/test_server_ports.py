@@ -18,7 +18,7 @@ from .kernels import Kernel
 from .links import LinkPorts, set_parameters
 from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 FORCE_NATIVE: Final = False
 DEVICES: Final = (
     "-global ICH9-LPC.acpi-pci-hotplug-with-bridge-support=on",

@@ -14,7 +14,7 @@ from .holdfast import Holdfast
 from .slots import CARD_1, CARD_2, SLOT_1
 from .vfio_holder import start_vfio_holder
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.GUARD
 SLOT_2: Final = "0000:00:0c.0"  # q35 gives every fourth device the same line
 DEVICES: Final = (

@@ -13,7 +13,7 @@ from .packages import UnavailableError
 from .recovery.bed import boot_recovery_bed
 from .recovery.model import Card
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 PORT, DRIVE = Card.NVME.port, Card.NVME.function
 # The guest has neither the package nor Slurm. Its `holdfast-check` and `scontrol` record their results.
 SET_UP = rf"""mkdir /run/slurm; cd /run/slurm; touch reason updates results

@@ -8,7 +8,7 @@ import pytest
 
 from .storage.bed import DATA, PLAIN, SWITCHED, run_doctor_until
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 RECIPE = (Path(__file__).parents[2] / "docs/holds.md").read_text().partition("## Activate NVMe")[2].partition("## ")[0]
 WRITE = "dd if=/dev/zero of=/data bs=4k count=1 conv=notrunc,fsync status=none"
 MOUNT = "mkfs.ext4 -qF {0} && mkdir -p /srv/data && mount {0} /srv/data"

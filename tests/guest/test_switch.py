@@ -12,7 +12,7 @@ from .holdfast import Holdfast
 from .slots import SLOT_1, reset_with_setpci
 from .vfio_holder import start_vfio_holder
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 MODE: Final = Mode.GUARD
 PARAMETERS: Final = "intel_iommu=on iommu=pt"
 DEVICES: Final = (

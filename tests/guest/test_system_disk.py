@@ -23,7 +23,6 @@ class TestMirror:
         system.guest.eventually(lambda: "new firmware" in system.run("journalctl -u holdfast@hotplug"), "the record")
         assert "[UUU]" in system.guest.run("cat /proc/mdstat")
 
-    @pytest.mark.long_guest
     def test_p4_a_drive_that_is_swapped_during_its_recovery_loses_the_old_driver(self, system):
         set_parameters(system.guest, "slow_nvme", detected_ms=2000)
         result = system.probe(PLAIN, ("edr", "pull", "swap"), "warm")
@@ -40,7 +39,6 @@ class TestMirror:
     def test_p11_the_mirror_continues_after_a_member_has_died_under_dpc(self, system):
         assert not fail_member(system, "dead-under-dpc", "dropped")["is_kept"]
 
-    @pytest.mark.long_guest
     def test_a_killed_watchdog_is_replaced_and_needs_its_files_no_longer(self, system):
         system.wait_for_protection()
         old = system.run(f"echo {WATCHDOG}; kill -9 {WATCHDOG}")
@@ -51,7 +49,6 @@ class TestMirror:
         assert not result["is_kept"]
         system.rejoin(DATA)
 
-    @pytest.mark.long_guest
     @pytest.mark.parametrize(
         "command", ["reset {} --method bus --yes --override /", "hold {} --drivers unbind --override / -- true"]
     )
@@ -60,7 +57,6 @@ class TestMirror:
         system.run(f"holdfast {command.format(PLAIN.function)}")
         system.rejoin(PLAIN)
 
-    @pytest.mark.long_guest
     def test_a_failed_member_is_revived_and_added_again_as_printed(self, system):
         system.protect()
         system.links.act("stuck 1", PLAIN.port)
@@ -76,7 +72,6 @@ class TestMirror:
             output = system.run(command)
         system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
 
-    @pytest.mark.long_guest
     def test_a_working_member_leaves_its_array_for_a_reset_as_printed(self, system):
         system.protect()
         refusal = system.attempt(f"holdfast reset {PLAIN.function} --method bus --yes")[1]
@@ -86,7 +81,6 @@ class TestMirror:
         system.run(re.search("`(mdadm [^`]*)`", output)[1])
         system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
 
-    @pytest.mark.long_guest
     def test_a_member_is_replaced_with_the_commands_of_the_manual(self, system):
         system.protect()
         steps = (Path(__file__).parents[2] / "docs/replace-a-drive.md").read_text().partition("\n1. ")[2]
@@ -105,7 +99,6 @@ class TestMirror:
         run_doctor_until(system, r"health +ok +healthy")
         system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
 
-    @pytest.mark.long_guest
     def test_a_member_can_be_switched_off_and_on(self, system):
         system.protect()
         system.run(f"holdfast power off {SWITCHED.port} --yes; sync")
@@ -113,7 +106,6 @@ class TestMirror:
         system.run(f"holdfast power on {SWITCHED.port}")
         system.rejoin(SWITCHED)
 
-    @pytest.mark.long_guest
     def test_a_reset_that_is_requested_during_a_recovery_hangs_nothing(self, system):
         system.protect()
         set_parameters(system.guest, "slow_nvme", detected_ms=30_000)
@@ -122,11 +114,9 @@ class TestMirror:
         set_parameters(system.guest, "slow_nvme", detected_ms=0)
         system.run(f"dd if={system.find_disk(DATA)} of=/dev/null count=1 iflag=direct")
 
-    @pytest.mark.long_guest
     def test_a_stalled_disk_costs_no_other_slot_its_card(self, system):
         assert system.probe_recovery(DATA, 6, "dropped", suspended_s=5)["is_kept"]
 
-    @pytest.mark.long_guest
     def test_only_a_drive_that_was_swapped_during_a_suspend_is_replaced(self, system):
         system.wait_for_protection()
         guest, swap = (
@@ -146,7 +136,6 @@ class TestMirror:
         assert f"finished with {before[0]} as" in guest.console_log()
 
 
-@pytest.mark.long_guest
 class TestSingleDrive:
     OPTIONS = {"members": (PLAIN,), "parameters": "systemd.unified_cgroup_hierarchy=0"}  # noqa: RUF012
 

@@ -13,7 +13,7 @@ from .packages import UnavailableError
 from .recovery.bed import RecoveryBed, boot_recovery_bed
 from .recovery.model import Card, Fault
 
-pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")

@@ -6,12 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from holdfast.shared.base.errors import ExitCode
-from holdfast.shared.protocol.fabric import Mode
-
-from .slots import CARD_1, SLOT_1
+from tests.guest.slots import CARD_1, SLOT_1
 
 pytestmark = pytest.mark.timeout(900)
-MODE = Mode.GUARD
 _TRACING = "/sys/kernel/tracing"
 _PROBE = "p:fence/write pci_write_config name=+0(+0($arg2)):string offset=$arg5:u32"
 _BRIDGE_CONTROL = 0x3E

@@ -11,19 +11,13 @@ from typing import Any, Final
 import pytest
 
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.protocol.fabric import Mode
-
-from .conftest import SLOTS
-from .guest import Guest, Process
-from .hangs import REMOVAL_GAP_S, assert_host_recovers
-from .holdfast import Holdfast
-from .slots import CARD_1, CARD_2, SLOT_1, SLOT_2
-from .vfio_holder import start_vfio_holder
+from tests.guest.guest import Guest, Process
+from tests.guest.hangs import REMOVAL_GAP_S, assert_host_recovers
+from tests.guest.holdfast import Holdfast
+from tests.guest.slots import CARD_1, CARD_2, SLOT_1, SLOT_2
+from tests.guest.vfio_holder import start_vfio_holder
 
 pytestmark = pytest.mark.timeout(900)
-MODE: Final = Mode.GUARD
-DEVICES: Final = ("intel-iommu", *SLOTS, "e1000e,bus=slot2,id=slot2-card,romfile=")
-PARAMETERS: Final = "intel_iommu=on iommu=pt"
 CARD_BY_PORT: Final = {SLOT_1: CARD_1, SLOT_2: CARD_2}
 
 
@@ -70,9 +64,7 @@ def program(guest: Guest) -> Process:
     return program
 
 
-@pytest.mark.parametrize(
-    "take_out", [by_buttons, *(pytest.param(method, marks=pytest.mark.long_guest) for method in (by_sysfs, by_pulling))]
-)
+@pytest.mark.parametrize("take_out", [by_buttons, by_sysfs, by_pulling])
 def test_both_cards_are_removed_when_their_process_exits(
     guest: Guest, holdfast: Holdfast, program: Process, take_out: Callable[[Guest], None]
 ) -> None:
@@ -84,7 +76,6 @@ def test_both_cards_are_removed_when_their_process_exits(
     assert_host_recovers(guest, program)
 
 
-@pytest.mark.long_guest
 @pytest.mark.parametrize("service", ["kernel", "fabric"])
 @pytest.mark.parametrize("begun", [False, True], ids=["before the rescue", "in the middle of it"])
 def test_the_host_is_rescued_when_a_service_dies(

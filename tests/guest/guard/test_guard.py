@@ -1,7 +1,6 @@
 """Mode guard: the kernel drives the ports, and Holdfast takes one over for the duration of a reset."""
 
 import json
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -10,47 +9,25 @@ import pytest
 
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Cause
-from tests.conftest import NatsServer
-
-from .conftest import SLOTS
-from .guest import Guest, config_diff
-from .holdfast import Holdfast, run_holdfast
-from .kernels import Kernel
-from .links import LinkPorts
-from .packages import Suite
-from .slots import CARD_1, CARD_2, HOTPLUG_1, SLOT_1, SLOT_2, reset_with_setpci
-from .switches import (
+from tests.guest.guest import Guest, config_diff
+from tests.guest.holdfast import Holdfast
+from tests.guest.links import LinkPorts
+from tests.guest.packages import Suite
+from tests.guest.slots import CARD_1, CARD_2, HOTPLUG_1, SLOT_1, SLOT_2, reset_with_setpci
+from tests.guest.switches import (
     ON_CARD,
-    SWITCHES,
     WITH_BAY,
     Switch,
     bring_link_up,
     read_masked_registers,
-    set_up_links,
     take_link_down,
 )
 
 pytestmark = pytest.mark.timeout(900)  # the first to run fetches the kernel
-DEVICES: Final = (*SLOTS, *SWITCHES)
 HOTPLUG_2: Final = f"{SLOT_2}:pcie004"
 MALFORMED_TLP: Final = 0x40000
 DISK_SIZE: Final = 64 << 20
-
-
-@pytest.fixture(scope="module")
-def links(guest: Guest, kernel: Kernel) -> LinkPorts:
-    return set_up_links(guest, kernel)
-
-
-@pytest.fixture(scope="module")
-def holdfast(
-    guest: Guest, links: LinkPorts, nats_server: NatsServer, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Holdfast]:
-    del links  # the ports must have their final registers before the fabric reads them
-    with run_holdfast(guest, nats_server, Mode.GUARD, "test-guard", tmp_path_factory.mktemp("holdfast")) as services:
-        yield services
 
 
 def test_p3_a_hold_keeps_the_device_that_a_firmware_tool_resets(guest: Guest, holdfast: Holdfast) -> None:
@@ -95,8 +72,8 @@ def list_doctor_masks(holdfast: Holdfast) -> list[str]:
     ("switch", "returns_during_hold"),
     [
         pytest.param(ON_CARD, False, id="on_card-returns_later"),
-        pytest.param(ON_CARD, True, id="on_card-returns_during_hold", marks=pytest.mark.long_guest),
-        pytest.param(WITH_BAY, False, id="with_bay-returns_later", marks=pytest.mark.long_guest),
+        pytest.param(ON_CARD, True, id="on_card-returns_during_hold"),
+        pytest.param(WITH_BAY, False, id="with_bay-returns_later"),
         pytest.param(WITH_BAY, True, id="with_bay-returns_during_hold"),
     ],
 )
@@ -197,7 +174,7 @@ def test_p10_external_reset_during_a_hold_is_reported_as_inside_it(guest: Guest,
     with holdfast.hold(SLOT_1, "--drivers", "keep") as hold:
         guest.run(f"echo 1 > /sys/bus/pci/devices/{CARD_1}/reset")
         if f"{CARD_1}: reset done" not in guest.dmesg():
-            pytest.skip("Linux 6.13 is the first to say so")
+            pytest.skip("not applicable: Linux 6.13 is the first to say so")
         started = guest.eventually(
             lambda: [event for event in reset_events() if event["service"] == "kernel"], "the reset"
         )[0]

@@ -1,5 +1,6 @@
 """Build the Debian package, and install and start it in a guest that runs systemd."""
 
+import hashlib
 import os
 import shutil
 import subprocess
@@ -11,10 +12,13 @@ from holdfast.shared.protocol.fabric import Mode
 from tests.releases import PREVIOUS_COMMIT
 
 from .guest import Guest
-from .packages import UnavailableError
+from .packages import UnavailableError, locked
 
 UNITS: Final = ("holdfast-nats", *(f"holdfast@{name}" for name in ("fabric", "kernel", "coordinator")))
 _REPOSITORY: Final = Path(__file__).parents[2]
+_BUILT: Final = _REPOSITORY / "build/test-packages"
+_SOURCE_DIRECTORIES: Final = ("holdfast", "services", "shared", "deploy", "docs")
+_SOURCE_FILES: Final = ("pyproject.toml", "constraints.txt", "README.md", "CHANGELOG.md", "LICENSE")
 _INSTALL_S: Final = 1500.0  # an emulated CPU needs minutes to compile the bytecode
 _START_S: Final = 400
 
@@ -24,6 +28,27 @@ def build_packages(directory: Path, *options: str, checkout: Path = _REPOSITORY)
     command = [sys.executable, "-m", "deploy.packages.build", "--uncompressed", f"--output={directory}", *options]
     environment = os.environ | {"PYTHONPATH": str(checkout)}  # the build imports the package, for its manual pages
     return list(map(Path, subprocess.check_output(command, cwd=checkout, env=environment, text=True).splitlines()))
+
+
+def build_once(architecture: str, *formats: str) -> list[Path]:
+    """Return the checkout's uncompressed packages, which all tests and tiers share until a source file changes."""
+    directory = _BUILT / _checksum_sources() / architecture
+    with locked(_BUILT.with_suffix(".lock")):
+        if not directory.parent.exists():
+            shutil.rmtree(_BUILT, ignore_errors=True)
+        if missing := [name for name in formats if not any(directory.glob(f"*.{name}"))]:
+            for built in build_packages(directory / "partial", f"--architecture={architecture}", "--format", *missing):
+                built.rename(directory / built.name)  # an interrupted build leaves no package
+    return [next(directory.glob(f"*.{name}")) for name in formats]
+
+
+def _checksum_sources() -> str:
+    paths = [_REPOSITORY / name for name in _SOURCE_FILES]
+    paths += (path for name in _SOURCE_DIRECTORIES for path in (_REPOSITORY / name).rglob("*"))
+    checksum = hashlib.sha256()
+    for path in sorted(path for path in paths if path.is_file() and "__pycache__" not in path.parts):
+        checksum.update(f"{path} {path.stat().st_mode}\n".encode() + path.read_bytes())
+    return checksum.hexdigest()[:16]
 
 
 def build_previous_release(directory: Path) -> Path:
@@ -36,10 +61,10 @@ def build_previous_release(directory: Path) -> Path:
 
 
 def build(directory: Path) -> Path:
-    """Build the package without compression, which costs an emulated CPU minutes. Its files stay in `root`."""
-    (built,) = build_packages(directory, "--format=deb", "--architecture=amd64")
+    """Provide the package without compression, which costs an emulated CPU minutes. Its files are also in `root`."""
+    (built,) = build_once("amd64", "deb")
     subprocess.run(["dpkg-deb", "-R", built, directory / "root"], check=True)
-    return Path(shutil.move(built, directory / "holdfast.deb"))
+    return Path(shutil.copy(built, directory / "holdfast.deb"))
 
 
 def provide_bytecode(guest: Guest, package: Path) -> None:

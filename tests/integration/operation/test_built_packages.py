@@ -32,14 +32,13 @@ def architecture(request):
 
 
 @pytest.fixture(scope="module")
-def packages(architecture, tmp_path_factory):
-    built = debian.build_packages(tmp_path_factory.mktemp("packages"), f"--architecture={architecture}")
-    return {package.suffix: package for package in built}
+def packages(architecture):
+    return {package.suffix: package for package in debian.build_once(architecture, "deb", "rpm")}
 
 
 @pytest.fixture(scope="module")
-def root(packages):
-    root = packages[".deb"].with_name("root")
+def root(packages, tmp_path_factory):
+    root = tmp_path_factory.mktemp("package") / "root"
     run("dpkg-deb", "--extract", packages[".deb"], root)
     return root
 

@@ -16,9 +16,10 @@ import pytest_asyncio
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.laboratory.simulation.process import SimulatedProcess
 from holdfast.services.laboratory.stack.simulated_stack import SimulatedStack
-from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME, SubprocessStack
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME, SubprocessStack, _is_ready_line
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.pcie.registers import SLOT_CONTROL, SLOT_STATUS, Register, SlotControl
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol import Message, Refused, decode, from_builtins, subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.fabric import (
@@ -35,6 +36,7 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.protocol.records import Device, OwnershipRecord, RecoveryRecord, RecoveryState
 from holdfast.shared.protocol.requests import Inject, Injected, InjectReply
 from holdfast.shared.runtime import Bus, BusError, MemoryBus, Settings, connect
+from tests.integration.fork_server import can_fork, fork_service
 from tests.simulated import ON_PROCESSES, Scope
 
 REQUEST_TIMEOUT_S: Final = 15.0  # generous, for a heavily loaded machine
@@ -48,6 +50,20 @@ _QUIET_POLL_COUNT: Final = 6
 LONG_TIMEOUTS: Final = {"HOLDFAST_OWNER_S": "10", "HOLDFAST_ALLOWED_S": "10", "HOLDFAST_GRACE_S": "60"}
 
 T = TypeVar("T")
+
+
+class ForkedStack(SubprocessStack):
+    """A stack whose services are forked. Tests of the start, the imports or the memory need SubprocessStack."""
+
+    async def spawn(self, service: str, name: str | None = None) -> ChildProcess:
+        """Start one service without waiting for it."""
+        name = name or service
+        environment = self._process_environment(service, name)
+        if not can_fork(service, environment):
+            return await super().spawn(service, name)
+        process = ChildProcess(name, await fork_service(service, environment), self._on_line, _is_ready_line)
+        self.processes[name] = process
+        return process
 
 
 class SimulatedTestStack(SimulatedStack):
@@ -338,7 +354,7 @@ def make_bench(topology: str, directory: Path, **options: Any) -> Bench:
         return Bench(SimulatedTestStack(loop, topology, **options))
     file = directory / "topology.toml"
     file.write_text(topology)
-    return Bench(SubprocessStack(file, **{"state_dir": directory / "state", "on_line": _print_line, **options}))
+    return Bench(ForkedStack(file, **{"state_dir": directory / "state", "on_line": _print_line, **options}))
 
 
 def stack_fixture(topology: str, *, scope: Scope = "module", **environment: object) -> Any:

@@ -3,6 +3,8 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 REQUIRE_QEMU := tests/require qemu-system-x86_64=qemu-system-x86 gcc=gcc
+# ONLY=FILE limits a tier to the tests that the file lists, as in CI. It may also list cases of `make chaos`.
+SELECTION := $(if $(ONLY),--only "$(ONLY)" -m 'not campaign')
 
 # The tests start hundreds of processes. Cache their bytecode, even if the environment disables that.
 unexport PYTHONDONTWRITEBYTECODE
@@ -26,22 +28,15 @@ test: check
 # worker. Files with stacks run early, so that no worker starts a long file at the end.
 test-system: setup
 	@tests/require chromium,chromium-browser,google-chrome=chromium lspci=pciutils promtool=prometheus \
-		docker-compose,docker=docker-compose rpmbuild=rpm rpmlint=rpmlint lintian=lintian
-	$(BIN)/pytest --tier system -n 4 --dist loadfile --no-loadscope-reorder
+		docker-compose,docker=docker-compose rpmbuild=rpm rpmlint=rpmlint lintian=lintian \
+		slurmctld=slurmctld slurmd=slurmd ip=iproute2 strace=strace man=man-db
+	$(BIN)/pytest --tier system -n 4 --dist loadfile --no-loadscope-reorder $(SELECTION)
 
-LONE_GUESTS := tests/guest/test_server.py tests/guest/test_differential.py tests/guest/test_system_disk.py \
-	tests/guest/test_drive_data.py
-
-# A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. GUEST_TESTS=short: as in CI.
+# A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. One guest runs at a time,
+# because some have short timeouts, which they miss beside a second guest on two cores.
 test-guest: setup
 	@$(REQUIRE_QEMU)
-ifeq ($(GUEST_TESTS),short)
-	@# These guests run with short timeouts, which they miss beside a second guest on two cores.
-	$(BIN)/pytest --tier guest $(LONE_GUESTS)
-	$(BIN)/pytest --tier guest -n 2 --dist loadfile $(addprefix --ignore ,$(LONE_GUESTS))
-else
-	$(BIN)/pytest --tier guest -m 'not campaign'
-endif
+	$(BIN)/pytest --tier guest $(SELECTION)
 
 # Before a release: the long combinations that the tiers leave out, every simulated stack as real processes, newer kernels.
 # Also check for security advisories for the images in deploy/common.yaml and the packages in constraints.txt.
@@ -51,8 +46,8 @@ campaign: setup
 	ROUNDS=20 BUSY_LOOPS=2 $(BIN)/pytest tests/docs/test_races.py
 	ROUNDS=5 $(BIN)/pytest -m '' tests/large_host/test_overload.py
 	HUB_OUTAGE_S=600 $(BIN)/pytest tests/integration/fleet/test_hub.py -k works_without
-	ROUNDS=50 $(BIN)/pytest -m long_guest tests/guest/test_rounds.py
-	GUEST_KERNEL=5.10 ROUNDS=30 $(BIN)/pytest -m long_guest tests/guest/test_late_service.py
+	ROUNDS=50 $(BIN)/pytest tests/guest/test_rounds.py
+	GUEST_KERNEL=5.10 ROUNDS=30 $(BIN)/pytest tests/guest/test_late_service.py
 	ROUNDS=20 $(BIN)/pytest tests/guest/test_protect.py -k without_presence_pins
 	GUEST_KERNEL=6.12 ROUNDS=20 $(BIN)/pytest tests/guest/test_protect.py -k without_presence_pins
 	GUEST_KERNEL=6.18 ROUNDS=50 $(BIN)/pytest -m '' tests/guest

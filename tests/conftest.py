@@ -21,7 +21,7 @@ import structlog
 
 from tests.simulated import SIMULATED, ExactLoop, TestLoop, is_simulated
 
-pytest_plugins = ("tests.tiers", "tests.isolation")
+pytest_plugins = ("tests.tiers", "tests.fixed_set", "tests.isolation")
 
 _START_TIMEOUT_S = 60.0  # bounds for a heavily loaded machine
 _STOP_TIMEOUT_S = 60.0

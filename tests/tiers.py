@@ -7,6 +7,9 @@
 A test that runs all services in virtual time costs up to seconds. The fast tier has a fixed sample: of the cases of
 each such test, and of each file's tests that have only one case. The system tier has the others. The marker `sampled`
 requests the same for any other test.
+
+A tier never passes by skipping. It fails if it has no test, or if a test skips for a reason that does not begin with
+"not applicable". That is for a test that no installation would make possible, such as one for another kernel.
 """
 
 import zlib
@@ -29,7 +32,8 @@ _SAMPLED_DIRECTORIES: Final = frozenset({"scenarios", "simulation"})
 _LONGEST_FILE: Final = _TESTS / "simulation/test_seeded_runs.py"
 _ONE_CASE_IN: Final = 12
 _ONE_TEST_IN: Final = 3
-_MARKERS_OF_NO_TIER: Final = ("campaign", "chaos", "deploy", "long_guest")
+_MARKERS_OF_NO_TIER: Final = ("campaign", "chaos", "deploy")
+_NOT_APPLICABLE: Final = "Skipped: not applicable"
 _NATS_FIXTURES: Final = frozenset({"nats_server", "own_nats_server"})
 
 
@@ -95,10 +99,32 @@ def pytest_collection_modifyitems(config, items):
         items.sort(key=lambda test: test.path != _LONGEST_FILE)
 
 
+def pytest_terminal_summary(terminalreporter, exitstatus, config):
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and (tier := config.getoption("tier")):
+        terminalreporter.write_line(f"The {tier} tier fails, because it has selected no test.", red=True)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
-    """Fail a fast test that is skipped, even if the sample has left it out: a new test can move it into the sample."""
+    """Fail a test that is skipped. A fast one also fails outside its tier: a new test can move it into the sample."""
     report = yield
-    if report.skipped and not hasattr(report, "wasxfail") and find_tier(item) == "fast":
-        report.outcome, report.longrepr = "failed", f"{report.longrepr[-1]}\nMark this test with pytest.mark.system."
+    if not report.skipped or hasattr(report, "wasxfail"):
+        return report
+    if find_tier(item) == "fast":
+        fail_skipped(report, "Mark this test with pytest.mark.system.")
+    elif item.config.getoption("tier") and not report.longrepr[-1].startswith(_NOT_APPLICABLE):
+        fail_skipped(report, "A tier does not pass without this test. Provide what it needs.")
     return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    report = yield
+    if report.skipped and collector.config.getoption("tier"):
+        fail_skipped(report, "A tier does not pass without this file. Provide what it needs.")
+    return report
+
+
+def fail_skipped(report, advice):
+    """Turn the report of a skip into a failure, with the skip's reason."""
+    report.outcome, report.longrepr = "failed", f"{report.longrepr[-1]}\n{advice}"

@@ -49,7 +49,7 @@ class HardwareUnderTest:
     def writable_slot(self) -> tuple[Address, Address]:
         """Return a port with a slot and the card in it, or skip the test if nothing may be written."""
         if not self._may_change:
-            pytest.skip("nothing is changed on the machine that these tests run on")
+            pytest.skip("not applicable: nothing is changed on the machine that these tests run on")
         return PORT, CARD
 
     async def read(self, address: Address, offset: int, length: int) -> bytes:
@@ -58,7 +58,7 @@ class HardwareUnderTest:
 
     def pull(self) -> None:
         if self._pull is None:
-            pytest.skip("no hand at this slot")
+            pytest.skip("not applicable: no card can be pulled from this slot")
         self._pull()
 
     def seat(self) -> None:
@@ -113,7 +113,7 @@ async def this_host() -> AsyncIterator[HardwareUnderTest]:
     """Yield the host that runs the tests. It is only read, unless the environment allows changes."""
     may_change = MAY_CHANGE in os.environ
     if why := find_startup_obstacle(Mode.OBSERVE):
-        pytest.skip(why)
+        pytest.skip(f"not applicable: {why}")
     mode = Mode.GUARD if may_change else Mode.OBSERVE
     yield HardwareUnderTest(LinuxHardware(mode, lambda: False), may_change=may_change)
 

@@ -91,7 +91,7 @@ async def test_invalid_credential_file_is_named(server: SecuredServer, tmp_path:
     assert str(file) in await expect_exit("dpc", environment, EXIT_DENIED)
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root reads everything")
+@pytest.mark.skipif(os.geteuid() == 0, reason="not applicable: root reads everything")
 async def test_unreadable_credential_file_is_named(server: SecuredServer, tmp_path: Path) -> None:
     file = tmp_path / "dpc.nk"
     file.write_bytes(new_seed())

@@ -19,7 +19,7 @@ StartFabric = Callable[..., Awaitable[ServiceProcess]]
 @pytest.fixture(autouse=True)
 def _require_pci():
     if why := find_startup_obstacle(Mode.OBSERVE):
-        pytest.skip(why)
+        pytest.skip(f"not applicable: {why}")
 
 
 @pytest.fixture

@@ -1,0 +1,77 @@
+"""A pytest plugin. `--only FILE` runs the tests that the file lists, as CI does with `.ci/*-tests.txt`.
+
+Each line is a directory, a file, a test or one of its cases, relative to the repository. `#` begins a comment. Unlike
+arguments of pytest, the list leaves the tiers' samples as they are. A line that selects no test fails the run, and so
+does any skip.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from tests.tiers import fail_skipped
+
+_ENTRIES = pytest.StashKey[list[str]]()
+
+
+def pytest_addoption(parser):
+    parser.addoption("--only", type=Path, metavar="FILE", help="run only the tests that this file lists")
+
+
+def pytest_configure(config):
+    if file := config.getoption("only"):
+        try:
+            lines = file.read_text().splitlines()
+        except OSError as error:
+            raise pytest.UsageError(f"cannot read {file}: {error.strerror}") from error
+        config.stash[_ENTRIES] = [entry for line in lines if (entry := line.partition("#")[0].strip().rstrip("/"))]
+
+
+def _is_within(name, entry):
+    return name == entry or name.startswith((f"{entry}/", f"{entry}::", f"{entry}["))
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not even import the other files."""
+    if _ENTRIES not in config.stash:
+        return None
+    name = str(collection_path.relative_to(config.rootpath))
+    is_needed = any(_is_within(name, entry) or _is_within(entry, name) for entry in config.stash[_ENTRIES])
+    return None if is_needed else True
+
+
+class _UnusedEntries(pytest.Item):
+    """A test that fails. xdist would report an exception during a worker's collection as an internal error."""
+
+    def __init__(self, *, entries, **arguments):
+        super().__init__(**arguments)
+        self._entries = entries
+
+    def runtest(self):
+        pytest.fail(
+            "\n".join(("These lines select no test of this tier; correct them:", *self._entries)), pytrace=False
+        )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(session, config, items):
+    yield  # the tier has made its selection
+    if _ENTRIES not in config.stash:
+        return
+    tests_by_entry = {
+        entry: [test for test in items if _is_within(test.nodeid, entry)] for entry in config.stash[_ENTRIES]
+    }
+    selected = {test for tests in tests_by_entry.values() for test in tests}
+    config.hook.pytest_deselected(items=[test for test in items if test not in selected])
+    items[:] = [test for test in items if test in selected]
+    if unused := [entry for entry, tests in tests_by_entry.items() if not tests]:
+        name = str(config.getoption("only"))
+        items[:] = [_UnusedEntries.from_parent(session, name=name, nodeid=name, entries=unused)]
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # after the tier has failed the skips that it does not allow
+def pytest_runtest_makereport(item):
+    report = yield
+    if _ENTRIES in item.config.stash and report.skipped and not hasattr(report, "wasxfail"):
+        fail_skipped(report, f"Every test in {item.config.getoption('only')} must run.")
+    return report

@@ -43,6 +43,8 @@ def pytest_ignore_collect(collection_path, config):
 class _UnusedEntries(pytest.Item):
     """A test that fails. xdist would report an exception during a worker's collection as an internal error."""
 
+    fixturenames = ()  # for find_tier
+
     def __init__(self, *, entries, **arguments):
         super().__init__(**arguments)
         self._entries = entries

@@ -12,6 +12,10 @@ def assert_host_recovers(guest: Guest, program: Process) -> None:
     """Kill the process and check that the removals finish."""
     guest.run(f"kill -9 {program.pid}")
     guest.eventually(lambda: not {CARD_1, CARD_2} & guest.functions(), "both cards are removed")
-    # pciehp powers the slots off a moment later, and QEMU would eject a card that the next test has inserted by then.
-    guest.run("while grep -qs pciehp_ist /proc/[0-9]*/stack; do sleep 0.2; done")
+    wait_for_pciehp(guest)
     guest.run("echo 1 > /sys/bus/pci/rescan")
+
+
+def wait_for_pciehp(guest: Guest) -> None:
+    """Wait until pciehp has finished a removal. QEMU would eject a card that the next test has inserted by then."""
+    guest.run("while grep -qs pciehp_ist /proc/[0-9]*/stack; do sleep 0.2; done")

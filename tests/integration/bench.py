@@ -53,7 +53,7 @@ T = TypeVar("T")
 
 
 class ForkedStack(SubprocessStack):
-    """A stack whose services are forked. Tests of the start, the imports or the memory need SubprocessStack."""
+    """A stack whose services are forked. A test of their start, imports or command lines needs SubprocessStack."""
 
     async def spawn(self, service: str, name: str | None = None) -> ChildProcess:
         """Start one service without waiting for it."""

@@ -122,17 +122,20 @@ def test_an_exception_that_is_handled_late_is_no_crash():
     assert run_in_virtual_time(work) == "finished"
 
 
-def test_an_exception_is_no_crash_if_its_process_is_killed_just_before_it_would_handle_it():
-    async def serve(loop):
+@pytest.mark.parametrize("paused_s", [0, 3])
+def test_an_exception_is_no_crash_if_its_process_is_stopped_just_before_it_would_handle_it(paused_s):
+    async def serve(loop, node):
         task = loop.create_task(crash_later())
         await asyncio.wait([task])
-        loop.kill_node(loop.current_node)
+        (loop.pause_node if paused_s else loop.kill_node)(node)
         await asyncio.sleep(0)
         await task
 
     async def work(loop):
-        service = loop.create_task(serve(loop), context=loop.context_for(loop.create_node("service")))
-        await asyncio.sleep(5)
+        node = loop.create_node("service")
+        service = loop.create_task(serve(loop, node), context=loop.context_for(node))
+        await asyncio.sleep(2 + paused_s)
+        loop.kill_node(node)
         return service.done()
 
     assert run_in_virtual_time(work) is False

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 pytestmark = pytest.mark.system
+PLUGINS = ("-p", "tests.tiers", "-p", "tests.fixed_set", "-p", "tests.isolation")
 TESTS = """
 import pytest
 
@@ -40,7 +41,7 @@ def run(tmp_path):
         if only is not None:
             (tmp_path / "set.txt").write_text(only)
             options += ("--only", "set.txt")
-        command = (sys.executable, "-m", "pytest", "-p", "tests.tiers", "-p", "tests.fixed_set", "-rA", *options)
+        command = (sys.executable, "-m", "pytest", *PLUGINS, "-rA", *options)
         result = subprocess.run(
             command, cwd=tmp_path, env=os.environ | environment, capture_output=True, text=True, check=False
         )

@@ -88,6 +88,7 @@ class SimulatedNode:
         self.number = number
         self.killed = False
         self.paused = False
+        self.paused_at = 0.0  # simulation time
         self.pause_count = 0
         self.ready_callbacks: deque[asyncio.Handle] = deque()
         self.tasks: dict[SimulatedTask, None] = {}
@@ -101,7 +102,11 @@ class SimulatedNode:
 
     def note_failure(self, future: asyncio.Future[Any], now: float) -> None:
         """Keep a finished future for as long as it has an exception that nothing has retrieved."""
-        if _has_unretrieved_exception(future):
+        if not _has_unretrieved_exception(future):
+            return
+        if self.killed:
+            future.exception()  # asyncio would report it when the future is collected
+        else:
             self.failures = {other: at for other, at in self.failures.items() if _has_unretrieved_exception(other)}
             self.failures[future] = now
 
@@ -163,13 +168,17 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def kill_node(self, node: SimulatedNode) -> None:
         """Kill a node. Its running callback continues to its next await, but has no further effect."""
         node.killed = True
-        # It had no time to retrieve these (test_crashes.py).
-        node.failures = {future: at for future, at in node.failures.items() if at < self.now - _RETRIEVAL_S}
+        last_ran_at = node.paused_at if node.paused else self.now
+        for future, failed_at in node.failures.items():
+            if failed_at >= last_ran_at - _RETRIEVAL_S:  # the node had no time to retrieve it (test_crashes.py)
+                future.exception()
         if node in self._runnable:
             self._runnable.remove(node)
 
     def pause_node(self, node: SimulatedNode) -> None:
         """Pause a node. Its callbacks are queued until `resume`."""
+        if not node.paused:
+            node.paused_at = self.now
         node.paused = True
         node.pause_count += 1
         if node in self._runnable:
@@ -342,8 +351,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
         def on_done(_: object) -> None:
             del node.tasks[task]
-            if not node.killed:
-                node.note_failure(task, self.now)
+            node.note_failure(task, self.now)
 
         task.add_done_callback(on_done)
         return task

@@ -11,6 +11,7 @@ from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.requests import Cause
 from tests.guest.guest import Guest, config_diff
+from tests.guest.hangs import wait_for_pciehp
 from tests.guest.holdfast import Holdfast
 from tests.guest.links import LinkPorts
 from tests.guest.packages import Suite
@@ -212,3 +213,5 @@ def test_p6_a_slot_that_the_kernel_is_working_on_is_not_held(guest: Guest, holdf
     assert code == ExitCode.HELD, output
     assert "slot operation" in output
     assert "by kernel" in output
+    guest.eventually(lambda: not guest.cards_in(SLOT_2), "the slot is switched off")
+    wait_for_pciehp(guest)

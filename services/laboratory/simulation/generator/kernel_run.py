@@ -324,6 +324,6 @@ class KernelModeRun(SimulationRun):
         stored = self._kernel.state_files.get(CHECKPOINT_FILE)
         recoveries = () if stored is None else from_builtins(msgspec.json.decode(stored), Checkpoint).parser.recoveries
         return [
-            Violation(Harm.NONE, f"progress: the kernel service has not finished the recovery of {item.port}")
+            Violation(Harm.FALSE_RESULT, f"progress: the kernel service has not finished the recovery of {item.port}")
             for item in recoveries
         ]

@@ -81,7 +81,7 @@ def _check_leases_end(history: Iterable[Event]) -> Iterator[Violation]:
             ):
                 yield (
                     Violation(
-                        Harm.NONE,
+                        Harm.LOST_CARD,
                         f"P7: the fabric service took over {event.lease} only {silent_s} s after its holder's last "
                         "heartbeat",
                     )

@@ -31,7 +31,7 @@ _PORT_RESET_BITS: Final = (
 def check_events_well_formed(history: Iterable[Event]) -> list[Violation]:
     """Check that each event's data matches its type (P10), because the other checks skip unreadable events."""
     return [
-        Violation(Harm.NONE, f"P10: malformed {event.what} event: {event.data}")
+        Violation(Harm.UNKNOWN, f"P10: malformed {event.what} event: {event.data}")
         for event in history
         if event.read(EVENT_DATA_CLASSES[event.what]) is None
     ]

@@ -192,7 +192,7 @@ def check_recoveries_recorded(
     recorded = Counter((event.port, str(event.cause)) for event, _ in records)
     for port, cause in sorted((ran - recorded) | (recorded - ran)):
         yield Violation(
-            Harm.NONE,
+            Harm.FALSE_RESULT,
             f"P10: {port} had {ran[port, cause]} recoveries with cause {cause}, and {recorded[port, cause]} records",
         )
     succeeded = Counter(recovery.port for recovery in kernel.recovery.finished if recovery.succeeded)
@@ -253,7 +253,7 @@ def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -
             must_be_protected &= slot.was_unbound and not kernel.devices.is_contained(address)
         if mode is Mode.PROTECT and not topology.control(address).is_protected:
             yield Violation(Harm.NONE, f"P2: {address} is not among the slots that mode protect has chosen")
-        elif slot.is_bound is must_be_protected:
+        if slot.is_bound is must_be_protected:
             yield (
                 Violation(Harm.NONE, f"P2: {address} has devices, but is not protected")
                 if slot.is_bound

@@ -107,7 +107,7 @@ def test_claim_agrees_with_mode_protect_on_the_kernel_model(replayer: Replayer, 
 
     result = replayer.run(text)
     is_claimed = result["devices"][0]["holdfast"] == "kept" and "protect" in result["real_host"][0]["modes"]
-    assert run_in_virtual_time(keeps_card, seed=0, on_line=lambda *_: None) == is_claimed == is_kept
+    assert run_in_virtual_time(keeps_card, seed=0) == is_claimed == is_kept
 
 
 @pytest.mark.parametrize("at", [54.5, 90.0])

@@ -28,8 +28,10 @@ _TIER_BY_DIRECTORY: Final = {
     **dict.fromkeys(("chaos", "deploy", "large_host", "releases", "soak"), "system"),
 }
 _SAMPLED_DIRECTORIES: Final = frozenset({"scenarios", "simulation"})
-# It runs first. In the order of collection, it would end minutes after the other workers.
-_LONGEST_FILE: Final = _TESTS / "simulation/test_seeded_runs.py"
+# These run first. In the order of collection, they would end minutes after the other workers.
+_LONGEST_FILES: Final = frozenset(
+    _TESTS / "simulation" / name for name in ("test_seeded_runs.py", "test_mutants.py", "healthy/test_lives.py")
+)
 _ONE_CASE_IN: Final = 12
 _ONE_TEST_IN: Final = 3
 _MARKERS_OF_NO_TIER: Final = ("campaign", "chaos", "deploy")
@@ -96,7 +98,7 @@ def pytest_collection_modifyitems(config, items):
         tiers = _assign_tiers(items)
         config.hook.pytest_deselected(items=[test for test in items if tiers[test] != tier])
         items[:] = [test for test in items if tiers[test] == tier]
-        items.sort(key=lambda test: test.path != _LONGEST_FILE)
+        items.sort(key=lambda test: test.path not in _LONGEST_FILES)
 
 
 def pytest_terminal_summary(terminalreporter, exitstatus, config):

@@ -18,7 +18,6 @@ import nats
 import holdfast
 from holdfast.services.laboratory.stack.monitor import pin_metrics_address
 from holdfast.services.laboratory.stack.nats_server import find_nats_binary
-from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack
 from holdfast.shared.health import Health
 from holdfast.shared.keys.link import HubLink, JoinCredential
 from holdfast.shared.keys.users import render_config
@@ -28,7 +27,7 @@ from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import wall_clock
 from tests.docs.blocks import commands_that_need
-from tests.integration.bench import LONG_TIMEOUTS
+from tests.integration.bench import LONG_TIMEOUTS, ForkedStack
 from tests.integration.cli import Cli
 from tests.topologies import slot
 
@@ -203,7 +202,7 @@ class Fleet:
             "join", credential, "--keys", self.keys(machine or host), "--json", code=code, HOLDFAST_HOST=host
         )
 
-    async def start_host(self, host, machine=None, *, is_linked=True, make_stack=SubprocessStack):
+    async def start_host(self, host, machine=None, *, is_linked=True, make_stack=ForkedStack):
         """Start the NATS server and the services of a host that has joined, and wait until the hub reaches them."""
         machine = machine or host
         self.stacks[host] = stack = make_stack(

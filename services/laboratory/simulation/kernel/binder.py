@@ -75,6 +75,10 @@ class DriverBinderModel:
         self._kernel.on_step(f"call {call.step}")
         await asyncio.sleep(0)  # the call runs in a thread
         async with self._lock_by_function[call.function]:
+            # As with CallLocks: the unbind of an interrupted call would otherwise finish after this call's bind
+            # (saved run `unbind-outlasts-the-kernel-services-ownership`).
+            if (unbind := self._kernel.unbinds.get(call.function)) is not None and not unbind.done():
+                await asyncio.wait((unbind,))
             try:
                 return await self._execute_call(call)
             except StaleDevice as stale:
@@ -180,7 +184,12 @@ class DriverBinderModel:
 
     async def _unbind_driver(self, device: KernelPciDevice, *, for_reset: bool = False) -> None:
         self._unbound[device.address] = UnboundDriver(device.driver, device, only_for_reset=for_reset)
-        await self._write(self._kernel.driver_core.unbind(device))
+        await self._write_unbind(device)
+
+    async def _write_unbind(self, device: KernelPciDevice) -> None:
+        thread = self._kernel.spawn_thread(self._kernel.driver_core.unbind(device))
+        self._kernel.unbinds[device.address] = thread
+        await asyncio.shield(thread)
 
     async def _unbind_offline_function(self, device: KernelPciDevice) -> None:
         previous = self._unbound.get(device.address)
@@ -188,7 +197,7 @@ class DriverBinderModel:
             is_same = previous is not None and (previous.device is device or previous.removing)
             driver = previous.driver if previous and is_same else None
             self._unbound[device.address] = UnboundDriver(driver or device.driver, device, offline=True)
-        await self._write(self._kernel.driver_core.unbind(device))
+        await self._write_unbind(device)
 
     async def _reset_function(self, device: KernelPciDevice) -> DriverResult:
         driver = device.driver

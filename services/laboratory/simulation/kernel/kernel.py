@@ -76,6 +76,7 @@ class SimulatedKernel:
         self.devices.has_pciehp = self.has_pciehp
         self.driver_core = DriverCoreModel(self.devices, self.slots)
         self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
+        self.unbinds: dict[Address, asyncio.Task[bool]] = {}  # the last of that service, which it cannot interrupt
         self.uses: list[Use] = []
         self.switched_off: dict[Address, list[float]] = {}  # for the checker: when a slot's power-off was requested
         self.on_step: Callable[[str], None] = lambda _: None  # called before each driver call

@@ -4,7 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 REQUIRE_QEMU := tests/require qemu-system-x86_64=qemu-system-x86 gcc=gcc
 # ONLY=FILE limits a tier to the tests that the file lists, as in CI. It may also list cases of `make chaos`.
-SELECTION := $(if $(ONLY),--only "$(ONLY)" -m 'not campaign')
+SELECTION := $(if $(ONLY),--only="$(ONLY)" -m 'not campaign')
 
 # The tests start hundreds of processes. Cache their bytecode, even if the environment disables that.
 unexport PYTHONDONTWRITEBYTECODE

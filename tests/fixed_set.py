@@ -1,4 +1,4 @@
-"""A pytest plugin. `--only FILE` runs the tests that the file lists, as CI does with `.ci/*-tests.txt`.
+"""A pytest plugin. `--only=FILE` runs the tests that the file lists, as CI does with `.ci/*-tests.txt`.
 
 Each line is a directory, a file, a test or one of its cases, relative to the repository. `#` begins a comment. Unlike
 arguments of pytest, the list leaves the tiers' samples as they are. A line that selects no test fails the run, and so
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiers import fail_skipped
+from tests.tiers import fail_skipped, find_tier
 
 _ENTRIES = pytest.StashKey[list[str]]()
 
@@ -21,9 +21,9 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if file := config.getoption("only"):
         try:
-            lines = file.read_text().splitlines()
-        except OSError as error:
-            raise pytest.UsageError(f"cannot read {file}: {error.strerror}") from error
+            lines = file.read_text(encoding="utf-8-sig").splitlines()
+        except (OSError, UnicodeDecodeError) as error:
+            raise pytest.UsageError(f"cannot read {file} as UTF-8 text: {error}") from error
         config.stash[_ENTRIES] = [entry for line in lines if (entry := line.partition("#")[0].strip().rstrip("/"))]
 
 
@@ -57,16 +57,20 @@ class _UnusedEntries(pytest.Item):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(session, config, items):
-    yield  # the tier has made its selection
     if _ENTRIES not in config.stash:
+        yield
         return
+    # A new test can move a listed one into the fast tier's sample. `make test` then runs it, so its line is still right.
+    fast = [test.nodeid for test in items if find_tier(test) == "fast"]
+    yield  # the tier has made its selection
     tests_by_entry = {
         entry: [test for test in items if _is_within(test.nodeid, entry)] for entry in config.stash[_ENTRIES]
     }
     selected = {test for tests in tests_by_entry.values() for test in tests}
     config.hook.pytest_deselected(items=[test for test in items if test not in selected])
     items[:] = [test for test in items if test in selected]
-    if unused := [entry for entry, tests in tests_by_entry.items() if not tests]:
+    empty = (entry for entry, tests in tests_by_entry.items() if not tests)
+    if unused := [entry for entry in empty if not any(_is_within(name, entry) for name in fast)]:
         name = str(config.getoption("only"))
         items[:] = [_UnusedEntries.from_parent(session, name=name, nodeid=name, entries=unused)]
 

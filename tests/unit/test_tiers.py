@@ -39,8 +39,8 @@ def run(tmp_path):
 
     def run_pytest(*options, only=None):
         if only is not None:
-            (tmp_path / "set.txt").write_text(only)
-            options += ("--only", "set.txt")
+            (tmp_path / "set.txt").write_text(only, encoding="utf-8")
+            options += ("--only=set.txt",)
         command = (sys.executable, "-m", "pytest", *PLUGINS, "-rA", *options)
         result = subprocess.run(
             command, cwd=tmp_path, env=os.environ | environment, capture_output=True, text=True, check=False
@@ -87,5 +87,11 @@ def test_a_selection_that_shows_nothing_fails_with_the_reason(run, workers, tier
     ("line", "passed"), [("test_works", ["works[a]", "works[b]"]), ("test_works[b]  # why", ["works[b]"])]
 )
 def test_a_line_selects_a_test_or_one_case(run, line, passed):
-    code, output = run("--tier", "system", only=f"# a comment\r\n\r\ntest_new.py::{line}\r\n")
+    code, output = run("--tier", "system", only=f"\ufeff# a comment\r\n\r\ntest_new.py::{line}\r\n")
     assert (code, list_tests("PASSED", output)) == (0, passed), output
+
+
+def test_a_line_may_name_a_test_that_the_fast_tier_runs(run, tmp_path):
+    (tmp_path / "test_fast.py").write_text("def test_quick(): ...\n")
+    code, output = run("--tier", "system", only="test_fast.py::test_quick\ntest_new.py::test_works_too")
+    assert (code, list_tests("PASSED", output)) == (0, ["works_too"]), output

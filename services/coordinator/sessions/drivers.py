@@ -6,22 +6,34 @@ time. If a driver never returns, only its own function fails.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, Reason, Refused
 from holdfast.shared.protocol.events import RecoveryVote
 from holdfast.shared.protocol.requests import DriverCall, DriverResult, Vote
-from holdfast.shared.runtime import NoResponders, cancel_and_wait
-from holdfast.shared.runtime.ports import call_driver
+from holdfast.shared.runtime import BusError, NoResponders, cancel_and_wait, report_crash
+from holdfast.shared.runtime.ports import FencedError, RefusedError, call_driver
 from holdfast.shared.runtime.service import ServiceContext
 
 PROGRESS_INTERVAL_S: Final = 1.0  # between progress reports while a step waits for drivers
+ABORT_ERRORS: Final = (FencedError, RefusedError, BusError)  # they end a session, and another holder finishes its work
 
 
 VotesHandler = Callable[[Sequence[RecoveryVote]], Awaitable[None]]
 WaitingHandler = Callable[[tuple[Address, ...], float], None]
+
+
+def _report_crashes(tasks: Iterable[asyncio.Task[RecoveryVote]]) -> None:
+    """Retrieve the errors of finished calls, since only the first one is raised. A lost lease fails them all.
+
+    See the saved run `one-function-is-enumerated-before-its-card-is-replaced`.
+    """
+    for task in tasks:
+        error = task.exception() if task.done() and not task.cancelled() else None
+        if error is not None and not isinstance(error, ABORT_ERRORS):
+            report_crash("driver call crashed", error, task=task.get_name())
 
 
 class DriverCaller:
@@ -73,6 +85,7 @@ class DriverCaller:
                 else:
                     on_waiting(tuple(sorted(tasks[task] for task in pending)), loop.time() - started)
         finally:
+            _report_crashes(tasks)
             await cancel_and_wait(*tasks)
 
     async def _call_with_device_lock(

@@ -60,7 +60,7 @@ def pytest_collection_modifyitems(session, config, items):
     if _ENTRIES not in config.stash:
         yield
         return
-    # A new test can move a listed one into the fast tier's sample. `make test` then runs it, so its line is still right.
+    # A new test can move a listed one into the fast tier's sample. Its line is still right: `make test` runs it.
     fast = [test.nodeid for test in items if find_tier(test) == "fast"]
     yield  # the tier has made its selection
     tests_by_entry = {

@@ -51,7 +51,7 @@ def hunt(name: str, seeds: Sequence[int]) -> Kill | None:
     """Return the first of these runs that kills the mutant, or None if it survives them."""
     mutant = MUTANTS[name]
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.simulation.hunt"])  # the imports take longer than a run
+    context.set_forkserver_preload([live.__module__, mutants.__name__])  # these imports take longer than a run
     receiver, sender = context.Pipe()
     process = context.Process(target=_run_mutant, args=(name, seeds, sender), daemon=True)
     process.start()

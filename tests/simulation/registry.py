@@ -48,6 +48,7 @@ SURVIVORS: Final[dict[str, str]] = {
     ),
     "health_ignores_drivers": "covered: the device is still reported as failed, by the finding `still_failed`",
     "reset_trusts_pins_that_never_show_the_card": "no plan: these seeds miss it, but `test_ports.py` kills it",
+    "removes_without_an_event": "no plan: these seeds miss it, but `test_verdict.py` kills it",
     "equals_preempt_each_other": "covered: the coordinator queues a second recovery, or joins it to the first",
     "orphans_are_not_taken_over": "covered: the lease expires, and the coordinator resumes under a new one",
     "no_atomic_event_append": "no plan: the fabric must die between two ledger lines that are written together",

@@ -129,7 +129,8 @@ def run_in_simulation(check: HardwareCheck) -> None:
             )
         )
 
-    run_in_virtual_time(work)
+    # The checks read undefined registers and young links on purpose.
+    run_in_virtual_time(work, on_line=lambda *_: None)
 
 
 async def until(condition: Callable[[], Coroutine[Any, Any, bool]]) -> None:

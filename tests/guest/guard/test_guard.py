@@ -13,6 +13,7 @@ from holdfast.shared.protocol.requests import Cause
 from tests.guest.guest import Guest, config_diff
 from tests.guest.hangs import wait_for_pciehp
 from tests.guest.holdfast import Holdfast
+from tests.guest.kernels import Kernel
 from tests.guest.links import LinkPorts
 from tests.guest.packages import Suite
 from tests.guest.slots import CARD_1, CARD_2, HOTPLUG_1, SLOT_1, SLOT_2, reset_with_setpci
@@ -168,14 +169,17 @@ def test_p10_kernel_recovery_during_a_hold_is_reported_as_inside_it(guest: Guest
     assert guest.driver(CARD_1) == "e1000e"
 
 
-def test_p10_external_reset_during_a_hold_is_reported_as_inside_it(guest: Guest, holdfast: Holdfast) -> None:
+def test_p10_external_reset_during_a_hold_is_reported_as_inside_it(
+    guest: Guest, holdfast: Holdfast, kernel: Kernel
+) -> None:
+    if tuple(map(int, kernel.version.split("."))) < (6, 13):  # not under the hold, which would outlast this test
+        pytest.skip("not applicable: Linux 6.13 is the first to log a reset")
+
     def reset_events() -> list[dict[str, Any]]:
         return [event for event in holdfast.run_json("history", SLOT_1) if event["cause"] == Cause.USER_RESET]
 
     with holdfast.hold(SLOT_1, "--drivers", "keep") as hold:
         guest.run(f"echo 1 > /sys/bus/pci/devices/{CARD_1}/reset")
-        if f"{CARD_1}: reset done" not in guest.dmesg():
-            pytest.skip("not applicable: Linux 6.13 is the first to say so")
         started = guest.eventually(
             lambda: [event for event in reset_events() if event["service"] == "kernel"], "the reset"
         )[0]

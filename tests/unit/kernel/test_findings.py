@@ -137,6 +137,7 @@ async def test_crash_of_the_diagnosis_does_not_block_later_lines(rig: Rig, monke
     rig.printk(OTHER_XID)
     await asyncio.sleep(2.0)
     assert rig.functions == [OTHER_CARD]
+    assert len(asyncio.get_running_loop().take_crashes()) == 1
 
 
 @pytest.mark.parametrize("action", [DeadlockAction.REPORT_WAIT, DeadlockAction.WARN_OF_DEADLOCK])

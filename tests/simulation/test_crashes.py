@@ -22,7 +22,6 @@ from tests.simulation.healthy.life import generate_plain_life
 from tests.simulation.healthy.run import live
 from tests.simulation.sweep.cases import make_undisturbed_plan
 
-pytestmark = pytest.mark.smoke
 DELAY = Violation(Harm.NONE, "P8: a delay")
 LOSS = Violation(Harm.LOST_CARD, "P3: a loss")
 
@@ -101,6 +100,7 @@ async def before_the_shutdown(loop):
         before_the_shutdown,
     ],
 )
+@pytest.mark.smoke
 def test_an_exception_fails_the_run(plant):
     async def work(loop):
         kept = await plant(loop)
@@ -111,6 +111,7 @@ def test_an_exception_fails_the_run(plant):
         run_in_virtual_time(work)
 
 
+@pytest.mark.smoke
 def test_an_exception_that_is_handled_late_is_no_crash():
     async def work(loop):
         task = loop.create_task(crash_later())
@@ -123,6 +124,7 @@ def test_an_exception_that_is_handled_late_is_no_crash():
 
 
 @pytest.mark.parametrize("paused_s", [0, 3])
+@pytest.mark.smoke
 def test_an_exception_is_no_crash_if_its_process_is_stopped_just_before_it_would_handle_it(paused_s):
     async def serve(loop, node):
         task = loop.create_task(crash_later())
@@ -141,6 +143,7 @@ def test_an_exception_is_no_crash_if_its_process_is_stopped_just_before_it_would
     assert run_in_virtual_time(work) is False
 
 
+@pytest.mark.smoke
 def test_an_exception_fails_a_test_in_virtual_time():
     loop = ExactLoop()
     loop.call_later(1, crash)
@@ -168,6 +171,7 @@ def explore(capsys, *arguments):
 
 
 @pytest.mark.usefixtures("crashing_timer")
+@pytest.mark.system
 def test_explore_fails_for_an_exception_in_a_timer_and_so_does_the_saved_run(capsys, tmp_path):
     code, output = explore(capsys, "--seeds", 1, "--jobs", 1, "--no-faults", "--keep", tmp_path, "--json")
     summary = json.loads(output)
@@ -178,11 +182,13 @@ def test_explore_fails_for_an_exception_in_a_timer_and_so_does_the_saved_run(cap
     assert (code, "[harm: unknown] crash: KeyError('planted')" in output) == (ExitCode.FAILED, True)
 
 
+@pytest.mark.system
 def test_an_exception_in_a_timer_fails_the_life_of_a_healthy_host(monkeypatch):
     monkeypatch.setattr(SimulationRun, "_end_all_faults", lambda run: in_a_timer(run.loop))
     assert "planted" in live(generate_plain_life(0))[0].text
 
 
+@pytest.mark.system
 def test_harm_comes_before_other_violations(monkeypatch):
     monkeypatch.setattr(SimulationRun, "_check_safety", lambda *_: [DELAY, LOSS])
     assert run_plan(make_undisturbed_plan(Mode.OWN, "dpc")).violations == (LOSS, DELAY)
@@ -193,6 +199,7 @@ def test_harm_comes_before_other_violations(monkeypatch):
     [(Mode.OWN, simulation_run, "list_pending_work"), (Mode.GUARD, kernel_run, "list_open_work")],
     ids=["own", "guard"],
 )
+@pytest.mark.system
 def test_a_host_that_does_not_settle_for_a_harmless_reason_is_still_checked(monkeypatch, mode, module, check):
     async def leave_work_pending(_):
         monkeypatch.setattr(module, check, lambda *_: [DELAY])

@@ -43,6 +43,7 @@ def test_p3_no_card_of_a_healthy_host_is_lost(part):
     assert not any(violations.values()), violations
 
 
+@pytest.mark.system  # some take 20 s
 @pytest.mark.parametrize("port", SEEDS_BY_PORT)
 def test_p3_no_card_is_lost_whatever_its_port_does(port):
     assert not live(generate_life(SEEDS_BY_PORT[port]))

@@ -1,4 +1,4 @@
-"""What a checker reports: the rule that a run has violated, and whether that is harm. No I/O."""
+"""The violations that the checkers report, each with its kind of harm. No I/O."""
 
 import traceback
 from collections.abc import Iterable
@@ -8,7 +8,7 @@ import msgspec
 
 
 class Harm(StrEnum):
-    """What a violation costs the user. No run of a release may do harm (contributing/testing.md#harm)."""
+    """The kind of harm that a violation does. No run of a release may do harm (contributing/testing.md#harm)."""
 
     NONE = "none"  # such as a delay, a needless recovery, or a gap in the records
     LOST_CARD = "lost card"  # a working card is removed or left dead

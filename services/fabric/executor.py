@@ -5,7 +5,7 @@ and events are published after that. The caller holds one of `locks`.
 """
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -49,6 +49,7 @@ from .ledger.effects import (
 )
 from .ledger.entries import EventsPublished, HostInfoUpdated, LeaseRetired, LedgerEntry
 from .ledger.ledger import Ledger
+from .ledger.snapshot import AssignedRanges, list_assigned_ranges
 from .ledger.state import EventRecorded, FabricState
 from .ledger.storage import LedgerError
 from .locks import FabricLocks
@@ -217,6 +218,7 @@ class EffectExecutor:
         addresses = await (self._hardware.enumerate() if behind is None else self.list_subtree(behind))
         reserved = self.state.list_reserved_functions(except_for=owner_of).intersection(addresses)
         inodes = self.kernel.read_inodes(addresses)  # first, so that no old card's snapshot gets a new card's inode
+        ranges = await self._read_assigned_ranges(inodes.keys() - reserved)  # likewise
         images = await self.registers.read_config_images([item for item in addresses if item not in reserved])
         if self.state.topology.has_kernel:  # the simulator has no device memory
             images = await self.registers.add_msix_tables(images)
@@ -225,12 +227,19 @@ class EffectExecutor:
         return msgspec.structs.replace(
             result,
             snapshots=tuple(
-                msgspec.structs.replace(item, inode=inodes.get(item.function.address, msgspec.UNSET))
+                msgspec.structs.replace(
+                    item,
+                    inode=inodes.get(item.function.address, msgspec.UNSET),
+                    ranges=ranges.get(item.function.address, msgspec.UNSET),
+                )
                 for item in result.snapshots
             ),
             not_ready_functions=result.not_ready_functions | reserved,
             silent_endpoints={item: ids for item, ids in identities if ids},
         )
+
+    async def _read_assigned_ranges(self, functions: Iterable[Address]) -> dict[Address, AssignedRanges]:
+        return {item: list_assigned_ranges(await self._hardware.read_resources(item)) for item in sorted(functions)}
 
     def append_entries(self, *entries: LedgerEntry, sync: bool = True) -> None:
         """Write entries to the ledger. They become durable with the next sync."""

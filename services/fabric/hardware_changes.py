@@ -11,7 +11,7 @@ from .hardware.vectors import DPC_SERVICE, services_on_vector
 from .interrupts import InterruptNotifier
 from .leases.closing import handle_edr_notification, resume_interrupted_work
 from .leases.pending_masks import clear_pending_masks
-from .leases.refresh import rescan_functions
+from .leases.refresh import has_moved_bars, rescan_functions
 from .ledger.entries import EdrOpened
 from .locks import SubtreeKey
 from .port_owner import PortOwnershipReconciler
@@ -81,6 +81,11 @@ class HardwareChangeHandler:
             if subtree is not None and (root := self._executor.state.topology.find(subtree)) is not None:
                 async with self._locks.lock_subtree(subtree):
                     await self._interrupts.notify_topology_change(root)
+
+    async def on_driver_changed(self, function: Address) -> None:
+        """Take new snapshots if a probe has moved a BAR, and with it perhaps the windows of the bridges above."""
+        if await self._executor.run_command(has_moved_bars(self._executor.state, function)):
+            await self.on_functions_changed(frozenset({function}))
 
     async def _rescan(self, below: Address | None, changed: frozenset[Address]) -> bool:
         """Enumerate the subtree of a function, or the host. Return False if no function responds at all."""

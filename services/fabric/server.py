@@ -273,6 +273,7 @@ class FabricServer(Actor[FabricMessage]):
             case DriverChanged():
                 async with self._locks.lock_subtree_of(event.function):
                     await self._interrupts.handle_driver_change(event)
+                await self._changes.on_driver_changed(event.function)
             case EdrNotified():
                 async with self._locks.lock_host():
                     await self._changes.on_edr_notification(event.port)

@@ -3,16 +3,12 @@
 On a real host, the kernel and its drivers write config space without the fabric.
 """
 
-from typing import Final
-
 import msgspec
 
-from holdfast.services.fabric.ledger.discovery import EnumerationResult
 from holdfast.services.fabric.ledger.effects import (
     EnumerateFunctions,
     QueryResources,
 )
-from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import FIRMWARE_FIELDS, Address, all_ones
 from holdfast.shared.pcie.registers import (
@@ -23,8 +19,6 @@ from holdfast.shared.pcie.registers import (
 from holdfast.shared.protocol.fabric import Open, Priority, SavedRegister, Scope
 
 from .refresh import list_unknown_functions, merge_enumeration, persist_snapshots, rescan_functions
-
-_RESETS_AND_SLOT_OPERATIONS: Final = frozenset({Priority.USER, Priority.SLOT_OPERATION})
 
 
 async def scan_before_hold(state: FabricState, request: Open) -> FabricState:
@@ -60,30 +54,7 @@ async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Add
             discovered.append(msgspec.structs.replace(newer, function=function))
     functions = tuple(subtree.values())
     snapshots = merge_enumeration(state, tuple(discovered), frozenset(subtree), functions, enumeration.snapshots)
-    return await persist_snapshots(state, functions, await _follow_moved_bars(state, port, snapshots))
-
-
-async def _follow_moved_bars(
-    state: FabricState, port: Address, snapshots: tuple[FunctionSnapshot, ...]
-) -> tuple[FunctionSnapshot, ...]:
-    """Update the snapshots of endpoints whose driver has moved a BAR, although a lease keeps their old registers.
-
-    A restore enables decoding last, so the registers of a function that decodes are not those of a reset.
-    """
-    by_address = {snapshot.function.address: snapshot for snapshot in snapshots}
-    covering = (lease for address in by_address for lease in state.leases_covering(address))
-    for lease_id in sorted({lease.id for lease in covering if lease.priority in _RESETS_AND_SLOT_OPERATIONS}):
-        enumeration: EnumerationResult = await EnumerateFunctions(port, lease_id)
-        for new in enumeration.snapshots:
-            old = by_address.get(new.function.address)
-            if old is None or old.function.kind.is_bridge:
-                continue
-            is_same_card = old.function.identity.differences(new.function.identity) <= FIRMWARE_FIELDS
-            is_decoding = (new.saved_value_of(COMMAND) or 0) & Command.MEMORY_SPACE
-            has_moved = memory_decode_state(new.registers) != memory_decode_state(old.registers)
-            if is_same_card and is_decoding and has_moved:
-                by_address[old.function.address] = msgspec.structs.replace(old, registers=new.registers)
-    return tuple(by_address.values())
+    return await persist_snapshots(state, functions, snapshots)
 
 
 def memory_decode_state(registers: tuple[SavedRegister, ...]) -> tuple[int, ...]:

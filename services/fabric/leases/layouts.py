@@ -140,23 +140,25 @@ async def _read_fixed_fields(function: Function) -> dict[str, int]:
 # --- Before the restore ---
 
 
-async def list_moved_functions(state: FabricState, lease: Lease) -> list[tuple[SavedFunction, FunctionSnapshot]]:
-    """Return the functions to which the kernel has given other addresses since they were saved, as a probe may."""
-    moved = []
-    for saved in lease.functions:
-        snapshot = state.snapshot_of(saved.address)
-        if snapshot is not None and saved.registers and saved.bar_starts:
-            resources: Resources = await QueryResources(saved.address)
-            if resources.inode == saved.inode and list_starts(resources) != saved.bar_starts:
-                moved.append((saved, snapshot))
-    return moved
-
-
 async def forget_moved_functions(state: FabricState, lease: Lease) -> None:
-    """Drop the saved registers of those functions, because a lease may have to restore one a second time."""
-    for saved, snapshot in await list_moved_functions(state, lease):
-        await PersistEntry(FunctionsUpdated(updated=(replace(snapshot, registers=()),)), sync=False)
-        lease = await store_functions(lease, (replace(saved, registers=()),))
+    """Drop the saved registers of the functions whose driver has moved a BAR under the lease.
+
+    A holder that takes the lease over restores them a second time. Run: bar-moved-before-a-takeover.
+    """
+    moved = [replace(saved, registers=()) for saved in lease.functions if await has_outdated_bars(state, saved)]
+    if moved:
+        await store_functions(lease, moved)
+
+
+async def has_outdated_bars(state: FabricState, saved: SavedFunction) -> bool:
+    """Return whether an endpoint's saved registers have other BARs than the kernel has assigned by now."""
+    snapshot = state.snapshot_of(saved.address)
+    if snapshot is None or not snapshot.inode or not saved.registers or not _is_on_card(snapshot.function):
+        return False
+    now: Resources = await QueryResources(saved.address)
+    if snapshot.ranges is UNSET:  # under a hold that 0.11.0 has opened
+        return now.inode == saved.inode and saved.bar_starts not in {UNSET, list_starts(now)}
+    return snapshot.has_moved(now)
 
 
 async def check_card(state: FabricState, lease: Lease, addresses: Collection[Address]) -> CheckedCard:
@@ -354,8 +356,11 @@ async def _record_change(
         changed.append(replace(saved, layout_change=change, registers=registers))
         known = state.topology.get(saved.address)
         function = found[saved.address].function if saved.address in found else known
-        inode = found[saved.address].inode if check.is_enumerated else saved.inode or UNSET
-        snapshots.append(FunctionSnapshot(replace(function, identity=known.identity), registers, inode=inode))
+        origin = found[saved.address] if check.is_enumerated else state.snapshot_of(saved.address)
+        assert origin is not None, "the topology is made of snapshots"
+        inode = origin.inode if check.is_enumerated else saved.inode or UNSET
+        function = replace(function, identity=known.identity)
+        snapshots.append(FunctionSnapshot(function, registers, inode=inode, ranges=origin.ranges))
     lease = await store_functions(lease, changed, sync=False)
     state = await PersistEntry(FunctionsUpdated(updated=tuple(snapshots)))
     return lease, state.topology

@@ -13,6 +13,7 @@ from holdfast.services.fabric.ledger.effects import (
     EnumerateFunctions,
     ListKernelFunctions,
     PersistEntry,
+    QueryResources,
 )
 from holdfast.services.fabric.ledger.entries import FunctionsEnumerated, FunctionsUpdated
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
@@ -83,12 +84,18 @@ def merge_enumeration(
 
 
 def _follow_kernel_device(old: FunctionSnapshot, new: FunctionSnapshot | None) -> FunctionSnapshot:
-    """Return the snapshot of the kernel's current device. Registers never pass from one device to the next."""
-    if new is None or not new.inode or new.inode == old.inode:
+    """Return the snapshot of the kernel's current device. Registers never pass to another device or address."""
+    if new is None or not new.inode or (new.inode == old.inode and old.ranges in {msgspec.UNSET, new.ranges}):
         return old
     if not old.inode:  # a stand-in, or from a ledger without inodes
         return msgspec.structs.replace(old, inode=new.inode)
     return old if new.is_blank and new.function.identity == old.function.identity else new
+
+
+async def has_moved_bars(state: FabricState, function: Address) -> bool:
+    """Return whether the kernel has moved or resized a BAR of a function since its snapshot was taken."""
+    snapshot = state.snapshot_of(function)
+    return snapshot is not None and bool(snapshot.inode) and snapshot.has_moved(await QueryResources(function))
 
 
 def _with_new_firmware(old: FunctionSnapshot, new: Function | None) -> FunctionSnapshot:

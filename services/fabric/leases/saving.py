@@ -45,7 +45,7 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.recovery import error_reporting_registers, make_saved_reporting
 
 from .admission_checks import Candidate
-from .layouts import save_layouts
+from .layouts import has_outdated_bars, save_layouts
 from .special_cases import SavingRules, choose_saving_rules
 
 _ERROR_STATUS_REGISTERS: Final = (reg.UNCORRECTABLE_STATUS, reg.CORRECTABLE_STATUS)
@@ -100,8 +100,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
     functions = await save_layouts(
         _add_incarnations(state, candidate, functions, active), topology, request.cause, active
     )
-    if not rules.saves_registers:
-        functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
+    functions = tuple([await _drop_unusable_registers(state, saved, rules) for saved in functions])
     inherited_targets = (target for lease in predecessors for target in lease.reset_targets)
     lease = Lease(
         id=request.id,
@@ -138,6 +137,17 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         pending.append(PendingCleanup(link_disabled=(port,)))
     pending_cleanup = await cleanup.read_pending_cleanup(lease, cleanup.merge_cleanups(pending), topology)
     return msgspec.structs.replace(lease, pending_cleanup=pending_cleanup)
+
+
+async def _drop_unusable_registers(state: FabricState, saved: SavedFunction, rules: SavingRules) -> SavedFunction:
+    """Return the function without its registers if the lease must not restore them.
+
+    A card that hangs just after its driver has moved a BAR gives no new snapshot. With the old address it would stay
+    dead, so it is enumerated again after its reset. Test: test_moved_bars.py.
+    """
+    if rules.saves_registers and not await has_outdated_bars(state, saved):
+        return saved
+    return msgspec.structs.replace(saved, registers=())
 
 
 def _add_incarnations(

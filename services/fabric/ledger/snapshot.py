@@ -8,10 +8,11 @@ It holds each slot's enables as software set them. Neither a lease's mask nor th
 
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
+from holdfast.services.fabric.hardware.interface import Resources
 from holdfast.services.fabric.hardware.register_bits import written_bits_at
 from holdfast.shared.handover.config_loss import has_address
 from holdfast.shared.pcie import NEVER_RESTORED_BITS, Function, Incarnation, list_restore_writes, read_from_image
@@ -28,6 +29,15 @@ _HOLD_MASK_BITS: Final = _MASK_BITS_BY_REGISTER | {reg.DPC_CONTROL: DPC_TRIGGER_
 # Bits that trigger an action when written. A power management reset passes through D3hot, and its lease may be taken
 # over there.
 _TRANSIENT_BITS: Final = NEVER_RESTORED_BITS | {reg.PM_CONTROL: reg.PM_POWER_STATE}
+_ROM_INDEX: Final = 6  # in sysfs
+
+AssignedRanges: TypeAlias = tuple[tuple[int, int, int], ...]  # the index in sysfs, the CPU address and the size
+
+
+def list_assigned_ranges(resources: Resources) -> AssignedRanges:
+    """Return the kernel's assignments to a function. The ROM is left out, because a mere read can assign it."""
+    ranges = sorted(resources.ranges.items())
+    return tuple((index, start, size) for index, (start, size) in ranges if start and index != _ROM_INDEX)
 
 
 class FunctionSnapshot(msgspec.Struct, frozen=True):
@@ -37,6 +47,14 @@ class FunctionSnapshot(msgspec.Struct, frozen=True):
     registers: tuple[SavedRegister, ...] = ()
     link: SavedLink | None = None  # of a port: its speed and width when it was last seen up
     inode: Incarnation | msgspec.UnsetType = msgspec.UNSET  # the kernel device that had these registers
+    ranges: AssignedRanges | msgspec.UnsetType = msgspec.UNSET  # that device's at the time; 0.11.0 did not store them
+
+    def has_moved(self, now: Resources) -> bool:
+        """Return whether the kernel has moved or resized a BAR of the same device since, as amdgpu's probe does.
+
+        The registers would then take the device away from its driver, and must not be written.
+        """
+        return now.inode == self.inode and self.ranges not in {msgspec.UNSET, list_assigned_ranges(now)}
 
     def saved_value_of(self, register: reg.Register, base: int = 0) -> int | None:
         """Return the snapshot's value of a register; None if it is not restorable."""

@@ -351,9 +351,8 @@ class LinuxHardware:
             self._request_full_rescan()
 
     def _on_driver_changed(self, function: Address, listener: HardwareEventListener) -> None:
-        if self._mode in {Mode.OWN, Mode.PROTECT}:
-            listener(DriverChanged(function))
-        if self._mode is Mode.OWN:  # a probe may move a BAR, and only its recoveries cannot take a snapshot themselves
+        listener(DriverChanged(function))
+        if self._mode is Mode.OWN:  # only its recoveries cannot take a snapshot of what the driver has configured
             self._request_snapshot(function)
 
     def _request_snapshot(self, function: Address) -> None:

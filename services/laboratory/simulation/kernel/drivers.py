@@ -68,6 +68,7 @@ class DriverCoreModel:
         if device.driver is None or device.device_lock.locked():
             return
         device.driver = driver
+        self._devices.move_bar(device)
         self._devices.bind_count_by_address[device.address] += 1
         for action in ("unbind", "bind"):
             self._devices.messages.send_uevent(action, device.address)

@@ -114,7 +114,13 @@ class DeviceTrackingActor(PortActor):
             if observation.vfs_disabled_by_software:
                 continue  # the observation still lists them
             if not await self._close_orphaned_leases(observation):
-                return observation
+                return msgspec.structs.replace(observation, is_success_logged=self._is_success_logged(observation))
+
+    def _is_success_logged(self, observation: PortObservation) -> bool:
+        """Return whether the port's last lease was a recovery by the kernel that has kept all of its devices."""
+        last_lease = self._find_last_lease(self.port, observation.lease_list)
+        verdicts = dict(self._recent_kernel_verdicts).get(last_lease, {})
+        return set(verdicts.values()) == {Verdict.KEPT}
 
     def _find_last_lease(self, function: Address, lease_list: LeaseList) -> str:
         """Return the id of the last closed lease that covered a function; empty if there is none."""

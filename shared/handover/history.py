@@ -42,6 +42,7 @@ class _Outage(NamedTuple):
     symptom_s: float = 0.0  # with the present symptom
     failing_s: float = 0.0  # with any symptom but Request Retry Status, while the kernel was idle
     has_lost_link: bool = False  # since the kernel was last busy
+    has_looked_empty: bool = False  # likewise
     was_held_by_software: bool = False  # rule 8
 
 
@@ -131,6 +132,11 @@ class CardHistory(NamedTuple):
         """Whether the driver must be unbound before the kernel resumes it (rule 9)."""
         return self.conditions.swap is not SwapEvidence.NONE
 
+    @property
+    def is_kept_unseen(self) -> bool:
+        """Whether the card is kept after an event, although it has yet to show that it is the same (rule 10)."""
+        return self.verdict is CardVerdict.KEEP and self.symptom is Symptom.SILENT and self.conditions.has_event
+
     def has_waited(self, conditions: WaitConditions, lease_ended_at: float = -inf) -> bool:
         """Return whether the verdict is final, and the wait of `WAIT_TABLE` is over."""
         wait = WAIT_TABLE.evaluate(conditions).result
@@ -201,7 +207,7 @@ class CardHistory(NamedTuple):
             outage = outage._replace(symptom_s=0.0)
 
         recovering_at = now if _is_busy(recovery) else self.recovering_at
-        return CardHistory(
+        history = CardHistory(
             row=row,
             conditions=conditions,
             read_at=now,
@@ -210,15 +216,17 @@ class CardHistory(NamedTuple):
             absence=absence,
             hold=hold,
             recovering_at=recovering_at,
-            unready_s=0.0 if verdict is CardVerdict.KEEP else self._extend_unready_s(reading, gap_s),
         )
+        return history._replace(unready_s=self._find_unready_s(history, reading, gap_s))
 
     def _describe(self, reading: CardReading, absence: _Absence) -> CardConditions:
         """Return the inputs of the table for a new reading."""
         may_work_now = reading.symptom is Symptom.WORKING or _is_busy(reading.recovery)
         may_have_worked_before = self.conditions.may_have_worked or self.is_late_start  # rule 6
         may_have_worked = may_work_now or (may_have_worked_before and reading.is_link_up)
-        has_worked = reading.symptom is Symptom.WORKING or (self.conditions.has_worked and reading.is_link_up)
+        has_dropped = self.outage.has_lost_link or self.outage.has_looked_empty
+        was_consumed = self.conditions.is_event_consumed or (reading.follows_success and not has_dropped)  # rule 10
+        is_event_consumed = reading.symptom is Symptom.WORKING or (was_consumed and reading.is_link_up)
         # A port that is contained again at once never looks empty, so only its leases show that recoveries end. If one
         # recovery lasts this long, a driver hangs, and a removal would hang on that driver too.
         is_later_recovery = reading.recovery_id not in {"", absence.first_recovery_id}
@@ -232,7 +240,7 @@ class CardHistory(NamedTuple):
             kind=reading.kind,
             is_hotplug_disabled=reading.is_hotplug_disabled,
             may_have_worked=may_have_worked and reading.has_event,
-            has_worked=has_worked and reading.has_event,
+            is_event_consumed=is_event_consumed and reading.has_event,
             has_lost_link=self.outage.has_lost_link,
             is_empty_since_release=absence.empty_releases > 0,
             stays_unseen=stays_contained or stays_empty,
@@ -274,7 +282,11 @@ class CardHistory(NamedTuple):
             has_recovery_ended=self.absence.has_recovery_ended or has_ended,
         )
 
-    def _extend_unready_s(self, reading: CardReading, gap_s: float) -> float:
+    def _find_unready_s(self, following: "CardHistory", reading: CardReading, gap_s: float) -> float:
+        if following.is_kept_unseen:  # its driver is resetting it, and has yet to restore it when it responds
+            return DRIVER_RESET_S
+        if following.verdict is CardVerdict.KEEP:
+            return self.unready_s if reading.symptom in _UNREADY else 0.0
         if not reading.is_link_up:
             return 0.0
         if self.is_late_start and reading.symptom in _UNREADY:  # rule 6
@@ -303,6 +315,7 @@ class CardHistory(NamedTuple):
             symptom_s=symptom_s,
             failing_s=failing_s,
             has_lost_link=is_idle and (outage.has_lost_link or symptom is Symptom.LINK_DOWN),
+            has_looked_empty=is_idle and (outage.has_looked_empty or symptom is Symptom.ABSENT),
             was_held_by_software=is_idle and (outage.was_held_by_software or reading.is_held_by_software),
         )
 

@@ -66,6 +66,8 @@ class CardJudge:
     ) -> None:
         """`symptom` is the caller's reason for replacing the card, if it has given one."""
         self._state = _choose_first_state(action, symptom)
+        # Such a hand-over cannot know what has caused an event. It gives a silent card the benefit of the doubt.
+        self._assumes_success = action is HandOverAction.KEEP
         self._is_recovering = is_recovering
         self._grace_s = grace_s
 
@@ -119,7 +121,7 @@ class CardJudge:
     def _add_reading(self, state: _OwnVerdict, reading: CardReading, read: CardReader, now: float) -> None:
         """Add a quick reading if it keeps the card even without a recovery. Otherwise add one that looks for that."""
         history = state.history
-        reading = reading._replace(has_event=state.may_have_lost_event)
+        reading = reading._replace(has_event=state.may_have_lost_event, follows_success=self._assumes_success)
 
         def find_recovery() -> Recovery:
             if history.has_outwaited_recovery(now) or not self._is_recovering():
@@ -131,5 +133,6 @@ class CardJudge:
             # A recovery may have restored the card and ended since that reading, so the card is read again. A
             # broken card counts as having an event, because pciehp would never get the one that the bind discards.
             reading = read(find_recovery) or reading
-            following = history.after(reading._replace(has_event=True), now, self._grace_s)
+            reading = reading._replace(has_event=True, follows_success=self._assumes_success)
+            following = history.after(reading, now, self._grace_s)
         self._state = _OwnVerdict(following, state.may_have_lost_event)

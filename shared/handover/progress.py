@@ -126,6 +126,8 @@ class HandOverProgress:
             return WAIT
         if not (facts.is_link_active or self._is_quiet(now)):
             return WAIT  # the card has just responded, but has no link now, so it has probably entered a reset
+        if card.is_kept_unseen and not (self.steps or self._is_quiet(now)):
+            return WAIT  # the link of a card in a reset may yet bounce
         if facts.may_show_presence_late and now - self._changed_at < PRESENCE_S:
             return WAIT  # pciehp would take the return of presence for a new card
         if facts.may_show_presence_late and now - self._changed_at < READY_S and self._is_seen_recovering():
@@ -143,7 +145,9 @@ class HandOverProgress:
             self._give_up_at = now + GIVE_UP_S
         steps = self._correct_slot(facts, devices, now)
         if steps is DONE:
-            return DONE
+            # The bind has discarded the event, so only this hand-over can replace a silent card that turns out to be
+            # another one. If it stays silent, it is left to its driver.
+            return WAIT if self._awaits_response(facts, devices) and now <= self._give_up_at else DONE
         if steps:
             self._correction_count += 1
         if self._correction_count > MAX_CORRECTIONS:
@@ -151,6 +155,12 @@ class HandOverProgress:
         if now > self._give_up_at:
             raise HandOverError(f"pciehp has the slot, but it has not settled within {GIVE_UP_S:g} s")
         return steps
+
+    def _awaits_response(self, facts: SlotFacts | None, devices: frozenset[Hashable]) -> bool:
+        """Return whether pciehp has the old card, which has been silent since an event."""
+        card = self._judge.history
+        has_old_card = facts is not None and facts.has_pciehp and not devices.isdisjoint(self._old_devices)
+        return has_old_card and card is not None and card.is_kept_unseen
 
     def _correct_slot(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:
         if facts is None:

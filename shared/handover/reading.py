@@ -100,6 +100,7 @@ class SlotReading(NamedTuple):
     is_left_by_lease: bool = False  # that lease has left the card as it is, so no driver is going to restore it
     follows_kernel_reset: bool = False  # the kernel has reset the bus, or has recovered the port
     has_failed_recovery: bool = False
+    follows_success: bool = False  # see `CardReading`
     carries_disk: bool = False  # see `classify_card`
     drives: DrivePlace = DrivePlace.NONE  # see `CardReading`
     recovery: Recovery = Recovery.POSSIBLE
@@ -127,6 +128,7 @@ class CardReading(NamedTuple):
     drives: DrivePlace = DrivePlace.NONE  # only the watchdog knows that
     # The link has come up without presence, which is still clear. So it is in-band, and may be set in a containment.
     is_presence_late: bool = False
+    follows_success: bool = False  # a recovery or a reset by the kernel explains the event, and has not failed
 
     @property
     def symptom(self) -> Symptom:
@@ -173,6 +175,7 @@ def describe_card(slot: SlotReading, functions: Sequence[FunctionReading]) -> Ca
         has_presence_event=slot.has_presence_event,
         drives=slot.drives,
         is_presence_late=slot.is_presence_late,
+        follows_success=slot.follows_success,
     )
 
 

@@ -29,6 +29,8 @@ A row describes one reading. These rules are about a series of readings, and `Ca
 9. At the end of a recovery, the old driver resumes its writes on whichever drive is in the slot. nvme does so before a
    reader in user space has compared the identity. So only the port can give `SwapEvidence`. The watchdog reads it every
    `ABSENT_POLL_S`, and acts without any delay or wait. A stall counts in full here, because the recovery does not wait.
+10. A successful recovery consumes its event, as it does for pciehp (pciehp_ignore_dpc_link_change). So does a reading
+    of a working card. Both count only until the link drops again.
 
 Decisions outside the tables
 ----------------------------
@@ -136,7 +138,7 @@ class CardConditions(NamedTuple):
     is_hotplug_disabled: bool = False  # as in `CardReading`
     # Since the latched event, the card has worked or the kernel has run a recovery, and the link has stayed up.
     may_have_worked: bool = False
-    has_worked: bool = False  # likewise, but a reading has shown it
+    is_event_consumed: bool = False  # rule 10
     has_lost_link: bool = False  # while the kernel was idle
     is_empty_since_release: bool = False  # a recovery has released the port, and no link or presence has followed
     # Recoveries follow each other without link or presence: for LINK_RECOVERY_S, with more than MAX_EMPTY_RELEASES
@@ -249,11 +251,11 @@ CARD_TABLE: Final = DecisionTable[CardConditions, Ruling](
     DecisionRow("K22", _AFTER_EVENT | _DISK | when(symptom=Symptom.SILENT, may_have_worked=True),
         Ruling(CardVerdict.FAILED, DRIVER_RESET_S, Plus.GRACE), "the card does not respond"),
     # Its driver may be restarting its firmware, as bnxt_en does.
-    DecisionRow("K17", _AFTER_EVENT | _NO_DISK | when(symptom=Symptom.SILENT, has_worked=False),
+    DecisionRow("K17", _AFTER_EVENT | _NO_DISK | when(symptom=Symptom.SILENT, is_event_consumed=False),
         Ruling(CardVerdict.FAILED, DRIVER_RESET_S, Plus.GRACE), "the card does not respond"),
-    # It fell silent before the event was cleared, or else K11 would leave it to its driver.
-    DecisionRow("K28", _AFTER_EVENT | _NO_DISK | when(symptom=Symptom.SILENT, has_worked=True),
-        Ruling(CardVerdict.FAILED, READY_S, Plus.GRACE), "the card does not respond"),
+    # pciehp would have no event any more, as in K11 (test_p3_a_silent_card_is_left_to_its_driver_after_a_recovery).
+    DecisionRow("K29", _AFTER_EVENT | _NO_DISK | when(symptom=Symptom.SILENT, is_event_consumed=True),
+        Ruling(CardVerdict.KEEP), "the link has recovered, so the silent card is left to its driver"),
 )  # fmt: skip
 
 

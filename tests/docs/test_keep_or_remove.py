@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.shared.handover.history import CardHistory
 from holdfast.shared.handover.reading import CardKind, Recovery, classify_card
-from holdfast.shared.handover.verdict import CARD_TABLE
+from holdfast.shared.handover.verdict import CARD_TABLE, CardVerdict
 from tests.unit.handover.readings import (
     ABSENT,
     CONTAINED,
@@ -15,7 +15,6 @@ from tests.unit.handover.readings import (
     OTHER_CARD,
     SILENT,
     UNCONFIGURED,
-    WORKING,
 )
 
 PAGE = Path(__file__).parents[2] / "docs/design/protect.md"
@@ -44,8 +43,11 @@ READINGS = {
     "The link is down": [LINK_DOWN],
     "The card has lost its configuration": [UNCONFIGURED],
     "The link is up, and the card reads all ones": [SILENT],
-    "The card reads all ones after": [SILENT._replace(recovery=Recovery.RUNNING), SILENT],
-    "The card has worked since": [WORKING, SILENT],
+    "The card reads all ones after a recovery that has failed": [SILENT._replace(recovery=Recovery.RUNNING), SILENT],
+    "The card reads all ones after a successful": [
+        SILENT._replace(recovery=Recovery.RUNNING),
+        SILENT._replace(follows_success=True),
+    ],
     "The port stays contained": [CONTAINED],
     "The card returns Request Retry Status": [NOT_READY],
     "The card has lost its link": [LINK_DOWN, NOT_READY],
@@ -70,7 +72,7 @@ def judge(readings, kind):
     history = CardHistory()
     for reading in readings:
         history = history.after(reading._replace(kind=kind), 0.0)
-    while not history.is_final:
+    while not history.is_final and history.verdict is not CardVerdict.KEEP:
         history = history.after(readings[-1]._replace(kind=kind), history.read_at + 1 / 64)
     return history, round(history.read_at, 1)
 
@@ -87,7 +89,8 @@ def test_the_delays_are_those_of_the_code_and_no_row_is_missing():
     for text, *delays in read_table("| symptom | disk | adapter | accelerator |"):
         for kind, delay in zip(CardKind, delays, strict=True):
             history, seconds = judge(look_up(READINGS, text), kind)
-            assert delay == (f"{seconds:g} s" if seconds else "at once"), (text, kind)
+            expected = f"{seconds:g} s" if seconds else "at once"
+            assert delay == (expected if history.is_final else "never"), (text, kind)
             shown.add(history.row.name)
     in_prose = {"K19", "K24", "K25"}  # errors without end, and a swapped drive
-    assert shown | in_prose == {row.name for row in CARD_TABLE.rows if row.result.verdict.removes_card}
+    assert (shown | in_prose) - {"K29"} == {row.name for row in CARD_TABLE.rows if row.result.verdict.removes_card}

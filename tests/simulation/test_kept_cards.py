@@ -1,9 +1,12 @@
 """What an operator sees of a card that mode protect keeps."""
 
 import asyncio
+import signal
 
 import pytest
 
+from holdfast.services.laboratory.simulation.kernel.devices import wait_until
+from holdfast.services.machine.functions.hang import Cure, Hang, HangSymptom
 from holdfast.shared.history.operations import RowBuilder
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
@@ -87,3 +90,40 @@ async def test_a_serial_number_that_has_moved_is_still_compared(serial, is_kept)
         events = [event.what for event in rig.bench.events(port=card.parent.address)]
         assert ("device.removed" in events) is not is_kept
         assert events.count("slot.state") < 8
+
+
+@pytest.mark.parametrize(
+    ("class_code", "silences_s", "obstacle"),
+    [
+        (0x020000, (7,), None),
+        (0x020000, (4.5, 4.5), None),
+        (0x0C0330, (90,), None),
+        (0x120000, (20,), None),
+        (0x020000, (20,), "no kprobes"),
+        (0x020000, (20,), "kernel"),
+        (0x020000, (50,), "hotplug"),
+        (0x020000, (50,), "fabric"),
+    ],
+)
+async def test_p3_a_silent_card_is_left_to_its_driver_after_a_recovery(class_code, silences_s, obstacle):
+    seat = Seat(on_root_port(card_fields={"class": class_code, "driver": "bnxt_en"}, slot={"number": 3}))
+    async with start_rig(seat, Mode.PROTECT) as rig:
+        await asyncio.sleep(10)
+        device = find_device(rig)
+        assert not rig.kernel.slots[Address.parse(rig.seat.port)].is_bound
+        if obstacle == "no kprobes":
+            rig.kernel.has_kprobes = False
+            rig.kernel.get_failed_recovery_age = lambda *_: 0.0  # the threads do not show a result
+        elif obstacle:
+            rig.stack.kill(obstacle, signal.SIGSTOP)
+        rig.inject("dpc", rig.seat.port, reason="uncorrectable")
+        await wait_until(lambda: bool(rig.kernel.recovery.finished))
+        for silence_s in silences_s:
+            rig.port.hang = Hang(HangSymptom.ALL_ONES, Cure.NEVER)
+            await asyncio.sleep(silence_s)
+            rig.port.hang = None
+            await asyncio.sleep(0.3)
+        if obstacle not in {None, "no kprobes"}:
+            rig.stack.kill(obstacle, signal.SIGCONT)
+        await asyncio.sleep(40)
+        assert (find_device(rig), await rig.list_problems()) == (device, [])

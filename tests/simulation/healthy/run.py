@@ -34,7 +34,7 @@ from holdfast.shared.runtime import timeouts
 from .life import ACCELERATOR, ERRORS, NIC, Happening, Kind
 
 _LINK_TIMEOUT_S = 2.0  # pcie_wait_for_link_delay() waits 1 s, and pcie_failed_link_retrain() another
-_NIC_PAUSE_S = 2.5  # between two resets; hotplug may miss a shorter one (docs/limits.md)
+_SLOW_RESTART_S = 20.0  # of a NIC; longer than hotplug waits for a silent card after an unexplained event
 _INITIALIZATION_S = 0.3  # of a card by its driver, as in the kernel model
 _MAX_WAIT_S = 100.0
 _SAMPLE_S = 0.05
@@ -186,7 +186,7 @@ class HealthyRun(KernelModeRun):
                 card.set_up()
             case Kind.DRIVER_RESET:
                 await self._kernel.spawn_thread(self._reset_by_driver(card, action.share))
-                await asyncio.sleep(_NIC_PAUSE_S if card.driver == NIC else _INITIALIZATION_S)
+                await asyncio.sleep(_INITIALIZATION_S)
             case Kind.HOLD:
                 await self._request(port, operation="hold", target=port, drivers=HoldDriverPolicy.KEEP)
             case Kind.RESET:
@@ -213,7 +213,7 @@ class HealthyRun(KernelModeRun):
         devices, port = self._devices, card.function.parent
         if card.driver == NIC:  # a firmware recovery, during which it reads all ones
             port.port.hang = Hang(HangSymptom.ALL_ONES, Cure.NEVER)
-            await asyncio.sleep(5 * share)
+            await asyncio.sleep(_SLOW_RESTART_S if share > 0.9 else 5 * share)
             port.port.hang = None
             return
         if card.driver == ACCELERATOR:  # XRT disables the hotplug interrupt, and resets the bus

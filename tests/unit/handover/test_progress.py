@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast.shared.handover.progress import GIVE_UP_S, QUIET_S, RESEAT_S, HandOverError
-from holdfast.shared.handover.reading import Symptom
+from holdfast.shared.handover.reading import CardKind, Symptom
 
 from .scripted_slot import Slot
 
@@ -155,3 +155,23 @@ def test_p3_slot_without_presence_waits_only_for_a_recovery_that_is_seen(shows_t
     slot.shows_threads = shows_threads
     steps = ((at, slot.read(1, has_pciehp=False, may_show_presence_late=True)) for at in range(1, 100))
     assert next(step for step in steps if step[1] != "wait") == (bound_after_s, "bind")
+
+
+@pytest.mark.parametrize("is_silent_at_first", [False, True])
+def test_p3_a_silent_adapter_gets_pciehp_and_is_left_to_its_driver(is_silent_at_first):
+    slot = Slot("keep", kind=CardKind.ADAPTER)
+    if is_silent_at_first:
+        assert slot.read(has_pciehp=False, response=Symptom.SILENT) == "wait"
+    assert (
+        slot.read(QUIET_S, has_pciehp=False, response=Symptom.SILENT if is_silent_at_first else Symptom.WORKING)
+        == "bind"
+    )
+    assert {slot.read(1, response=Symptom.SILENT) for _ in range(int(GIVE_UP_S) + 1)} == {"wait"}
+    assert slot.read(1, response=Symptom.SILENT) == "done"
+
+
+def test_p4_a_silent_adapter_is_replaced_if_another_one_responds_after_the_bind():
+    slot = Slot("keep", kind=CardKind.ADAPTER, has_power_controller=False)
+    assert [slot.read(QUIET_S, has_pciehp=False, response=Symptom.SILENT) for _ in range(2)] == ["wait", "bind"]
+    assert slot.read(10, response=Symptom.SILENT) == "wait"
+    assert [slot.read(1, response=Symptom.OTHER_CARD) for _ in range(2)] == ["wait", "power_off power_on"]

@@ -117,7 +117,7 @@ HOTPLUG_CASES = [
     (CARD_IDENTITY, "recover event, idle silent"),
     (NIC, "retry"),
     (NIC, "silent"),
-    (NIC, "event, silent"),
+    (NIC, "explained silent"),
     (NIC, "vfio reset"),
     (NIC, "vfio explained reset"),
     (GPU, "pull"),
@@ -140,7 +140,7 @@ async def play_hotplug(identity, script):
     await slot.reconcile()
     started_at, rounds = loop.time(), iter(script.split(","))
     slot.bench.on_read = lambda: [STEPS[step](slot.bench) for step in next(rounds, "").split()]
-    while loop.time() < started_at + (70 if re.search("retry|disable|event, silent", script) else 8):
+    while loop.time() < started_at + (70 if re.search("retry|disable", script) else 8):
         await slot.reconcile()
         if slot.bench.hand_overs:
             return round(loop.time() - started_at, 1)

@@ -117,6 +117,20 @@ def test_p3_a_driver_may_reset_its_disk_before_a_reading_follows_the_recovery(ob
     assert observer.watch(SILENT) == 6
 
 
+@pytest.mark.parametrize("kind", [CardKind.ADAPTER, CardKind.ACCELERATOR])
+def test_p3_a_card_that_was_left_to_its_driver_gets_time_for_its_restore(observer, kind):
+    assert observer.watch(SILENT, 1, kind=kind, follows_success=True) is None
+    assert observer.watch(SILENT, kind=kind, has_event=False) is None
+    assert observer.watch(UNCONFIGURED, kind=kind) >= verdict.DRIVER_RESET_S
+
+
+@pytest.mark.parametrize("drop", [LINK_DOWN, ABSENT])
+def test_a_successful_recovery_does_not_consume_a_later_link_drop(observer, drop):
+    for reading in (SILENT, drop):
+        assert observer.watch(reading, 1, kind=CardKind.ACCELERATOR, follows_success=True) is None
+    assert observer.watch(SILENT, kind=CardKind.ACCELERATOR, follows_success=True) == 6
+
+
 def test_a_link_that_flaps_does_not_keep_a_dead_card(observer):
     assert any(observer.watch(reading, 0.25) is not None for reading in [LINK_DOWN, SILENT] * 12)
 

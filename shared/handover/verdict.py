@@ -67,7 +67,7 @@ LINK_RECOVERY_S: Final = 4.0  # pciehp waits this long for DPC (pci_dpc_recovere
 DRIVER_RESET_S: Final = 6.0  # XRT waits 1 s for the link, and then up to 5 s for its card
 READY_S: Final = 60.0  # the kernel repeats a request for this long (PCIE_RESET_READY_POLL_MS)
 MAX_UNATTRIBUTED_WAIT_S: Final = 120.0  # enough for two recoveries in which the kernel waits READY_S
-SERVICES_TURN_S: Final = 6.0  # HOLDFAST_ALLOWED_S, by its default, and a second for the services to act
+SERVICES_TURN_S: Final = 6.0  # for the services to act on a card, or to order the watchdog to wait (row W12)
 UNJUDGED_RESET_S: Final = 15.0  # a slot returns to pciehp about 10 s after hotplug has failed
 SLOT_ABOVE_S: Final = 2.0  # enough for the slot above to reach its verdict on a swap, and to be handed over
 
@@ -294,12 +294,14 @@ class WaitConditions(NamedTuple):
     symptom: Symptom
     may_get_second_stage: bool = False
     has_event_above: bool = False  # a hotplug slot above has a latched event
+    awaits_second_stage: bool = False  # the same card, whose recovery has failed within HOLDFAST_ALLOWED_S
 
 
 _REPAIRABLE: Final = frozenset({Symptom.UNCONFIGURED, Symptom.OTHER_CARD})
 # Hotplug hands such a card over even under the lease of a recovery, and before any other work.
 URGENT_SYMPTOMS: Final = _GONE | {Symptom.HELD_DOWN}
 _HOTPLUG_CAN_WAIT: Final = when(observer=Observer.HOTPLUG, symptom=frozenset(Symptom) - URGENT_SYMPTOMS)
+_MAY_BE_REPAIRED: Final = when(observer=Observer.WATCHDOG, may_get_second_stage=True)
 
 WAIT_TABLE: Final = DecisionTable[WaitConditions, Wait](
     WaitConditions,
@@ -307,8 +309,10 @@ WAIT_TABLE: Final = DecisionTable[WaitConditions, Wait](
         Wait(SETTLE_S, Since.SYMPTOM), "the services get the first chance, because they also record the removal"),
     DecisionRow("W2", when(observer=Observer.WATCHDOG, symptom=_REPAIRABLE, may_get_second_stage=False),
         Wait(SERVICES_TURN_S, Since.LEASE), "after a hold, the services enumerate the card without a power cycle"),
-    DecisionRow("W3", when(observer=Observer.WATCHDOG, symptom=_REPAIRABLE, may_get_second_stage=True),
+    DecisionRow("W3", _MAY_BE_REPAIRED | when(symptom=_REPAIRABLE, awaits_second_stage=False),
         Wait(SERVICES_TURN_S, Since.LEASE_OR_RECOVERY), "the services may also run a second stage"),
+    DecisionRow("W12", _MAY_BE_REPAIRED | when(symptom=_REPAIRABLE, awaits_second_stage=True),
+        Wait(inf), "the lease of a second stage may yet come, as in row W7"),
     DecisionRow("W4", when(observer=Observer.WATCHDOG, symptom=_NOT_GONE - _REPAIRABLE),
         Wait(), "the services could do no better"),
     DecisionRow("W5", when(observer=Observer.LONE_WATCHDOG, symptom=_NOT_GONE),

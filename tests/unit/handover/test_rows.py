@@ -149,11 +149,12 @@ async def play_hotplug(identity, script):
 
 
 CONTAINED_DRIVE = readings.CONTAINED._replace(drives=DrivePlace.ON_CARD, is_present=False)
-# What the watchdog reads, the card's driver, and whether the fabric is late.
+# What the watchdog reads, the card's driver, whether the fabric is late, and the slots that await a second stage.
 WATCHDOG_CASES = [
     (readings.ABSENT, "nvme", False),
     (readings.UNCONFIGURED, "nvme", False),
     (readings.UNCONFIGURED, "ahci", False),
+    (readings.UNCONFIGURED, "mpt3sas", False, ("port",)),
     (readings.LINK_DOWN, "nvme", False),
     (readings.LINK_DOWN, "nvme", True),
     (CONTAINED_DRIVE, "nvme", False),
@@ -161,13 +162,13 @@ WATCHDOG_CASES = [
 ]
 
 
-async def play_watchdog(reading, driver, is_late):
+async def play_watchdog(reading, driver, is_late, awaiting=()):
     """Return the number of polls until the watchdog removes the card."""
     now = 1000.0
     series = reading if isinstance(reading, list) else [reading]
     slot = SimpleNamespace(is_link_up=bool, list_card=lambda: [SimpleNamespace(driver=driver)])
     slots = watch.SlotWatch(lambda _: slot, lambda _: True, lambda _: False, lambda: now)
-    orders = Orders(slots=("port",), renewed_at=0.0 if is_late else inf)
+    orders = Orders(slots=("port",), renewed_at=0.0 if is_late else inf, awaiting_second_stage=awaiting)
     slots.follow_orders(orders, is_stalled=False)
     with pytest.MonkeyPatch.context() as patches:
         for polls in range(50):

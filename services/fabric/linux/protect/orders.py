@@ -40,6 +40,7 @@ class Orders(NamedTuple):
     grace_s: float = 0.1
     is_hotplug_late: bool = False
     recovering: Collection[str] = ()  # the slots under the lease of a kernel recovery
+    awaiting_second_stage: Collection[str] = ()  # the slots whose recovery has failed within HOLDFAST_ALLOWED_S
 
     def is_fabric_late(self, now: float) -> bool:
         """Return whether the fabric has missed a renewal, or its deadline has passed."""

@@ -141,6 +141,7 @@ class SlotWatch:
             Observer.LONE_WATCHDOG if is_fabric_late else Observer.WATCHDOG,
             history.symptom,
             may_get_second_stage=not drivers <= DRIVERS_WITHOUT_SECOND_STAGE,
+            awaits_second_stage=port in orders.awaiting_second_stage and history.symptom is Symptom.UNCONFIGURED,
         )
         return history if history.has_waited(conditions, self._watched_since.get(port, now)) else None
 

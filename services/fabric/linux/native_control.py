@@ -30,7 +30,25 @@ _PARAMETERS_BLOCKING_NATIVE_CONTROL: Final = (
     "pci=noaer",
 )
 _SLOTS_DIR: Final = "sys/bus/pci/slots"
-_HEST_FILE: Final = "sys/firmware/acpi/tables/HEST"
+_FIRMWARE_DIRECTORIES: Final = ("sys/firmware", "proc/1/root/sys/firmware")
+
+
+def may_firmware_have(files: PciSysfs, path: str) -> bool:
+    """Return whether the host has this path below /sys/firmware; True if that directory is hidden.
+
+    Docker covers it with an empty one, and a firmware-first server would then count as native. The host's first process
+    still sees it. Test: test_hest_is_found_from_a_container.
+    """
+    directories = [files.root / name for name in _FIRMWARE_DIRECTORIES]
+    if not directories[0].exists():
+        return False
+    visible = next(filter(list_directory, directories), None)
+    return visible is None or (visible / path).exists()
+
+
+def may_have_hest(files: PciSysfs) -> bool:
+    """Return whether the firmware may have a table of error sources. Without one it handles and reports no error."""
+    return may_firmware_have(files, "acpi/tables/HEST")
 
 
 def detect_firmware_first(files: PciSysfs) -> tuple[bool, str] | None:
@@ -45,15 +63,15 @@ def detect_firmware_first(files: PciSysfs) -> tuple[bool, str] | None:
     ]
     service_drivers = list_directory(files.root / "sys/bus/pci_express/drivers")
     if not reporting and service_drivers and "aer" not in service_drivers:  # built without CONFIG_PCIEAER, or pci=noaer
-        return (files.root / _HEST_FILE).exists(), find_blocking_parameter(files)
+        return may_have_hest(files), find_blocking_parameter(files)
     if not reporting:
         return None
     if any(PortService.AER in available_services(files, port) for port in reporting):
         # The parameter creates the service without asking the firmware, which may go on handling errors too.
-        is_forced = FORCING_PARAMETER in _read_parameters(files) and (files.root / _HEST_FILE).exists()
+        is_forced = FORCING_PARAMETER in _read_parameters(files) and may_have_hest(files)
         return False, FORCING_PARAMETER if is_forced else ""
     parameter = find_blocking_parameter(files)
-    return not parameter or (files.root / _HEST_FILE).exists(), parameter
+    return not parameter or may_have_hest(files), parameter
 
 
 def find_blocking_parameter(files: PciSysfs) -> str:

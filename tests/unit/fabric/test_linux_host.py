@@ -44,6 +44,21 @@ async def test_firmware_first_follows_hest_if_a_kernel_parameter_disables_aer(tr
     assert host.blocking_parameter == parameter.replace("realloc,", "")
 
 
+@pytest.mark.parametrize(
+    ("of_the_host", "is_firmware_first"), [("acpi/tables/HEST", True), ("acpi/tables/DSDT", False), (None, True)]
+)
+async def test_hest_is_found_from_a_container(
+    tree: LinuxTree, of_the_host: str | None, is_firmware_first: bool
+) -> None:
+    populate(tree)
+    (tree.directory(ROOT) / "aer_rootport_total_err_fatal").write_text("0")
+    tree.file("proc/cmdline", "ro pcie_aspm=off\n")
+    (tree.root / "sys/firmware").mkdir()
+    if of_the_host:
+        tree.file(f"proc/1/root/sys/firmware/{of_the_host}")
+    assert (await make_guard_hardware(tree).read_host_info()).firmware_first == is_firmware_first
+
+
 async def test_function_without_the_bus_reset_method_is_reported(tree: LinuxTree) -> None:
     populate(tree)
     tree.add_service(ROOT, PCIEHP)

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
+from holdfast.services.fabric.linux.native_control import may_have_hest
 from holdfast.shared.linux import (
     HostUnreadableError,
     PciSysfs,
@@ -27,7 +28,6 @@ from holdfast.shared.protocol.fabric import KernelActivity
 from .probes import ProbeEvent, ProbeEventKind, RecoveryProbes
 
 _VERIFY_AFTER_S: Final = 5.0  # a recovery that is older is checked against its thread, in case its end was missed
-_HEST_FILE: Final = "sys/firmware/acpi/tables/HEST"  # without it the firmware reports no errors through GHES
 
 _log = structlog.get_logger()
 
@@ -197,7 +197,7 @@ class RecoveryMonitor:
         """Return the activity of native AER and DPC, and the idle ports that a kworker could be recovering."""
         self._threads.require_stacks()
         is_busy = cache(self._is_port_thread_busy)
-        has_ghes = (self._files.root / _HEST_FILE).exists()
+        has_ghes = may_have_hest(self._files)
         activity = {}
         may_use_kworker = []
         for port in ports:

@@ -77,6 +77,7 @@ services:
       - /dev/vfio:/dev/vfio
       - /sys:/sys
       - /run/holdfast:/run/holdfast
+      - /run/udev:/run/udev:ro # it restores the mode of a VFIO node only after udev has set it
       - fabric:/state # for the list of cards
     secrets: [ca, {source: kernel-host, target: credential}]
     depends_on: &above-the-fabric

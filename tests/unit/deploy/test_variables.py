@@ -60,3 +60,10 @@ def test_compose_accepts_the_file_and_its_mounts_exist(file: Path) -> None:
         block.split(":")[0] for block in containers if not re.search(r"\n    (build:|pull_policy: never)", block)
     ]
     assert (bool(containers), pulling) == (True, [])
+
+
+def test_containers_that_restore_vfio_nodes_see_udev() -> None:
+    """Otherwise they do not wait for udev, whose rules then undo the restore."""
+    services = re.findall(r"^  ([a-z]+):\n((?:    .*\n)+)", (DEPLOY / "compose.host.yaml").read_text(), re.MULTILINE)
+    sees_udev = {name: "- /run/udev:/run/udev" in text for name, text in services if "- /dev/vfio:" in text}
+    assert sees_udev == {"fabric": True, "kernel": True}

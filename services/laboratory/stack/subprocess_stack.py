@@ -36,7 +36,6 @@ WEB_UI_PROCESS: Final = "page"
 _READY_TIMEOUT_S: Final = 300.0  # thousands of functions on a loaded machine; 2 to 3 s is usual
 _STOP_GRACE_S: Final = 10.0  # above a service's worst case: 6 s to finish, 2 s to cancel, and the drain
 _COMMAND_STOP_GRACE_S: Final = 5.0  # for a command whose caller was cancelled
-_REAL_HARDWARE_ENV_OVERRIDES: Final = {"HOLDFAST_HARDWARE": HardwareKind.LINUX}
 _RUN_MODULE_FLAGS: Final = ("-P", "-m")  # -P: ignore modules in the current directory
 _ANY_HEALTH_ADDRESS: Final = "127.0.0.1:0"  # several stacks may run here; each service logs its address
 # These variables configure the command, and must not reach the services.
@@ -50,6 +49,8 @@ _NOT_INHERITED_ENV: Final = frozenset(
         "HOLDFAST_NATS_CA",
         "HOLDFAST_TLS",
         "HOLDFAST_LOG_FORMAT",  # their output is parsed here, so it must stay JSON
+        "HOLDFAST_MODE",  # a shell may have these two for the host's own services
+        "HOLDFAST_OWN",
     }
 )
 
@@ -272,7 +273,7 @@ class SubprocessStack:
             "PYTHONUNBUFFERED": "1",
             "HOLDFAST_NATS_URL": self.url,
             "HOLDFAST_HOSTS": self.host,
-            **({"HOLDFAST_TOPOLOGY": str(self.topology.absolute())} if self.topology else _REAL_HARDWARE_ENV_OVERRIDES),
+            **({"HOLDFAST_TOPOLOGY": str(self.topology.absolute())} if self.topology else {}),
             "HOLDFAST_LEDGER": str(self.state_dir / LEDGER_FILE_NAME),
             "HOLDFAST_MACHINE_SOCKET": str(self.machine_socket),
             "HOLDFAST_HEALTH": _ANY_HEALTH_ADDRESS,
@@ -280,6 +281,7 @@ class SubprocessStack:
             **self.environment,
             **self.service_environments.get(service, {}),
             **self.service_environments.get(name, {}),
+            "HOLDFAST_HARDWARE": HardwareKind.SIMULATOR if self.topology else HardwareKind.LINUX,
         }
 
 

@@ -20,6 +20,8 @@ from holdfast.services.fabric.hardware.interface import SuspendPreparation
 from holdfast.shared.handover.slot import read_attribute
 
 _STATE_FILE: Final = "sys/power/state"
+_CGROUP_FILE: Final = "proc/self/cgroup"
+_FROZEN_SLICE: Final = "user.slice"
 # linux/fanotify.h
 _INIT_FLAGS: Final = 0x107  # FAN_CLOEXEC, FAN_NONBLOCK, FAN_CLASS_CONTENT, FAN_REPORT_TID
 _MARK_ADD: Final = 0x1
@@ -33,21 +35,25 @@ _FLAGS_INDEX_BY_MACHINE: Final = {"x86_64": {"2": 2, "257": 3}, "aarch64": {"56"
 _BLOCK_POLL_S: Final = 0.005
 _MAX_BLOCK_POLLS: Final = 100
 _CLOSE_POLL_S: Final = 1.0
+_UNGUARDED_TEXT: Final = "cannot delay a suspend; do not swap a drive while this host sleeps"
 
 _log = structlog.get_logger()
 
 
 async def watch_suspends(root: Path, preparing: SuspendPreparation) -> None:
-    """Run each suspend inside `preparing`, until cancelled. Return at once if the host cannot sleep, or hides it."""
+    """Run each suspend inside `preparing`, until cancelled. Return at once if no suspend can be held back."""
     file = root / _STATE_FILE
     if not read_attribute(file):
+        return
+    if _is_frozen_before_suspend(root):
+        _log.warning(_UNGUARDED_TEXT, why="systemd freezes a login session first; run Holdfast as a service")
         return
     loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as stack:
         try:
             group = stack.enter_context(_intercept_opens(file))
         except OSError as error:
-            _log.warning("cannot delay a suspend; do not swap a drive while this host sleeps", why=error.strerror)
+            _log.warning(_UNGUARDED_TEXT, why=error.strerror)
             return
         has_events = asyncio.Event()
         loop.add_reader(group, has_events.set)
@@ -58,6 +64,14 @@ async def watch_suspends(root: Path, preparing: SuspendPreparation) -> None:
                 with contextlib.suppress(OSError):  # no event after all, or no descriptor for it
                     descriptor, thread = _EVENT.unpack(os.read(group, _EVENT.size))
                     tasks.create_task(_answer_open(group, descriptor, Path("/proc", str(thread)), preparing))
+
+
+def _is_frozen_before_suspend(root: Path) -> bool:
+    """Return whether this process is in the slice that systemd 256 and later freeze before they open the file.
+
+    That open would then wait forever. Test: test_fabric_in_a_login_session_holds_no_suspend_back.
+    """
+    return any(_FROZEN_SLICE in line.split("/") for line in read_attribute(root / _CGROUP_FILE).splitlines())
 
 
 @contextlib.contextmanager

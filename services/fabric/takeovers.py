@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from holdfast.shared.handover.plan import HandOverAction
-from holdfast.shared.handover.protect_risks import Overrides, RiskKind
+from holdfast.shared.handover.protect_risks import Overrides, RiskKind, is_accepted
 from holdfast.shared.handover.verdict import MAX_UNATTRIBUTED_WAIT_S
 from holdfast.shared.pcie import Address, Function, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
@@ -233,7 +233,8 @@ class SlotTakeovers:
         if not (view.presence_detected or view.link_up) or len(await self._executor.list_subtree(address)) <= 1:
             return _REASON_SETTLING  # pciehp is removing the card, or has just done so
         card = (function.address for function in state.topology.children(address))
-        if (address, RiskKind.VFIO) not in self._overrides and self._kernel.filter_passthrough(card):
+        accepts_vfio = is_accepted(self._overrides, state.topology.path_to_root(address), RiskKind.VFIO)
+        if not accepts_vfio and self._kernel.filter_passthrough(card):
             return "its card has just been bound to a VFIO driver"  # the unbind would recreate its node
         return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
 
@@ -292,6 +293,9 @@ class SlotTakeovers:
         lease = next((lease for lease in state.leases_covering(slot) if not lease.is_passive), None)
         if lease is not None:
             return make_refusal(Reason.LEASE_CONFLICT, f"lease {lease.id} keeps pciehp away from {slot}", lease.ref)
+        switches_power = request.action in {HandOverAction.POWER_ON, HandOverAction.POWER_OFF}
+        if switches_power and slot not in self.slots and request.takeover_id is None:
+            return await self._switch_slot_of_pciehp(request)
         if (
             slot not in self.slots
             or slot in self._kernel.ignored_ports()
@@ -309,6 +313,14 @@ class SlotTakeovers:
         await self._kernel.hand_over(
             slot, request.action, state.topology.children(slot), wait=False, symptom=request.symptom or None
         )
+        return HeartbeatAck()
+
+    async def _switch_slot_of_pciehp(self, request: HandOver) -> HeartbeatAck | Refused:
+        """Have pciehp switch a slot that it keeps on or off."""
+        slot = request.port
+        if PortService.HOTPLUG not in await self._kernel.bound_services(slot):
+            return make_refusal(Reason.POLICY, f"pciehp is not bound to {slot}; see `holdfast doctor`")
+        await self._kernel.hand_over(slot, request.action, self._executor.state.topology.children(slot), wait=False)
         return HeartbeatAck()
 
     async def return_slots(self, slots: Collection[Address]) -> None:

@@ -108,7 +108,7 @@ def selftest(
     )
 
     async def run() -> int:
-        async with _open_host(target) as host:
+        async with _open_host(target, tests_device=device is not None) as host:
             if isinstance(host, LinuxHost) and (earlier := host.interrupted) is not None:
                 how = "the host went down" if earlier.has_host_restarted else "it was interrupted"
                 print_error(f"the last test of {earlier.port} did not finish: {how} during step {earlier.step}")
@@ -129,7 +129,7 @@ def is_default_target(target: BusTarget) -> bool:
 
 
 @contextlib.asynccontextmanager
-async def _open_host(target: BusTarget) -> AsyncIterator[TestedHost]:
+async def _open_host(target: BusTarget, *, tests_device: bool) -> AsyncIterator[TestedHost]:
     """Yield the simulator if that is what runs at the target, and otherwise this machine. Never another machine."""
     async with contextlib.AsyncExitStack() as stack:
         session: HostClient | None = None
@@ -140,7 +140,7 @@ async def _open_host(target: BusTarget) -> AsyncIterator[TestedHost]:
                 raise
         # A NATS server whose fabric does not respond is an error: it may belong to a simulator that is starting.
         if session is None:
-            yield LinuxHost(None, target.timeout_s)
+            yield LinuxHost(None, target.timeout_s, protects_drives=tests_device)
         elif (topology := await session.topology()).has_kernel:
             if topology.boot_id != read_boot_id():
                 raise Failure(

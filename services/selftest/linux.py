@@ -51,8 +51,11 @@ _COUNTER_FILES: Final = {
 class LinuxHost:
     """A `TestedHost`. `session` is connected to this host's services; None if they are not running."""
 
-    def __init__(self, session: HostClient | None, timeout_s: float) -> None:
-        """Check that the hardware can be read. Raises Failure."""
+    def __init__(self, session: HostClient | None, timeout_s: float, *, protects_drives: bool = False) -> None:
+        """Check that the hardware can be read. Raises Failure.
+
+        `protects_drives`: the test's own services have the override `drive`, so that a test can show its effect.
+        """
         if os.geteuid() != 0:
             advice = "run it with sudo, or start the simulator with `holdfast up`"
             raise Failure(ExitCode.DENIED, f"selftest needs root to read this host's config space; {advice}")
@@ -61,7 +64,9 @@ class LinuxHost:
         self._session = session
         self._timeout_s = timeout_s
         self._files = PciSysfs()
-        overrides = local_settings(os.environ, HOLDFAST_MODE=Mode.PROTECT).overrides  # as in the test's own services
+        entries = local_settings(os.environ, HOLDFAST_MODE=Mode.PROTECT).override
+        self._override = ",".join((*entries, "all=drive") if protects_drives else entries)
+        overrides = local_settings(os.environ, HOLDFAST_MODE=Mode.PROTECT, HOLDFAST_OVERRIDE=self._override).overrides
         self._hardware = LinuxHardware(Mode.OBSERVE, lambda: False, overrides=overrides)
         self._record = recorded.ProgressFile(local_settings(os.environ).ledger.parent)
         self._progress: recorded.Progress | None = None
@@ -155,7 +160,13 @@ class LinuxHost:
             yield self._session
             return
         owned = str(port) if mode is Mode.PROTECT else ""
-        settings = local_settings(os.environ, HOLDFAST_MODE=mode, HOLDFAST_OWN=owned, HOLDFAST_INJECT=str(port))
+        settings = local_settings(
+            os.environ,
+            HOLDFAST_MODE=mode,
+            HOLDFAST_OWN=owned,
+            HOLDFAST_INJECT=str(port),
+            HOLDFAST_OVERRIDE=self._override,
+        )
         async with run_local_stack(settings, janitor=True) as stack:
 
             async def connect(_settings: object) -> Bus:

@@ -16,7 +16,7 @@ from holdfast.shared.terminal.rich_output import print_table
 from .advice import describe_benefit
 from .error_path import ErrorPath, Route, find_error_path
 from .host import TestedHost
-from .plan import Step, find_protect_obstacle, find_refusal, plan_steps
+from .plan import Step, find_refusal, plan_steps
 
 SIMULATOR_NOTICE: Final = "This was the simulator, not this server."
 _EDR_SUPPORT: Final = {True: "yes", False: "no", None: "unknown"}
@@ -31,6 +31,8 @@ class PortListing(msgspec.Struct, frozen=True, kw_only=True):
     error_path: ErrorPath
     would_be_protected: bool
     protect_adds: str
+    holds_drives: bool = False
+    loses_drive: bool = False  # with this kernel alone, in a DPC recovery of ordinary length
     refused: str
     skipped: dict[Step, str]
 
@@ -49,7 +51,9 @@ async def list_ports(host: TestedHost, *, as_json: bool) -> None:
             error_path=find_error_path(state, port, conditions),
             would_be_protected=port.hotplug_capable
             and bool(topology.children(port.address))
-            and not find_protect_obstacle(state, port, conditions),
+            and not conditions.find_support(port).protect,
+            holds_drives=conditions.find_support(port).holds_drives,
+            loses_drive=conditions.find_support(port).loses_drive,
             protect_adds=describe_benefit(state, port, conditions),
             refused=find_refusal(state, port, uses),
             skipped={step: why for step, why in plan_steps(state, port, conditions).items() if why},
@@ -57,6 +61,8 @@ async def list_ports(host: TestedHost, *, as_json: bool) -> None:
         for port in topology
         if port.is_port
     ]
+    for message in () if conditions.support is None else conditions.support.unmatched_overrides:
+        print_status(message)
     if as_json:
         print_json(*listings)
         return
@@ -114,9 +120,13 @@ def summarize(listings: Sequence[PortListing], topology: Topology) -> str:
     covered = [row for row in occupied if row.would_be_protected]
     if not occupied:
         return "No device is in a hotplug slot. Recommendation: this server does not need mode protect."
+    exposed = ", ".join(str(row.port) for row in occupied if row.loses_drive and _benefits(row) and row not in covered)
+    drives = f"this kernel can lose the drives at {exposed} in a DPC recovery, which the override `drive` prevents"
     if any(map(_benefits, covered)):
-        advice = "turn it on if the test of a device in one of them says so"
-    elif any(row.error_path.lacks_edr for row in covered):
+        advice = "turn it on if the test of a device in one of them says so" + (f"; {drives}" if exposed else "")
+    elif exposed:
+        advice = f"{drives}; turn it on with that if the test of one of them says so"
+    elif any(row.error_path.lacks_edr for row in occupied):
         advice = "boot a kernel with EDR before you turn it on"
     else:
         advice = "leave it off, because it adds nothing here"
@@ -125,7 +135,8 @@ def summarize(listings: Sequence[PortListing], topology: Topology) -> str:
 
 
 def _benefits(row: PortListing) -> bool:
-    return row.would_be_protected and row.error_path.route is not Route.NONE
+    gains = row.loses_drive if row.holds_drives else row.would_be_protected
+    return gains and row.error_path.route is not Route.NONE
 
 
 def _describe_testability(row: PortListing) -> str:

@@ -10,7 +10,7 @@ from holdfast.shared.pcie import Address, Function
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.peers import find_peer_link
 from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
-from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS, HostSupport, Mode, Use, UseKind
+from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS, HostSupport, Mode, PortSupport, Use, UseKind
 from holdfast.shared.recovery.injection import AerError, find_dpc_obstacle, find_error_obstacle
 
 from .state import HostState
@@ -72,13 +72,10 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     kernel_has_edr: bool | None = None  # None: unknown
     osc_granted: Mapping[Address, tuple[str, ...]] = {}  # by port, as far as the log still has it
 
-
-def find_protect_obstacle(state: HostState, port: Function, conditions: Conditions) -> str:
-    """Return why mode protect leaves this slot to pciehp; an empty string if it does not."""
-    reasons = {entry.port: entry.protect for entry in (() if conditions.support is None else conditions.support.ports)}
-    below = (slot for slot in state.topology.descendants(port.address) if slot.hotplug_capable)
-    inherited = (f"slot {slot.address} below it stays with the kernel" for slot in below if reasons.get(slot.address))
-    return reasons.get(port.address) or next(inherited, "")
+    def find_support(self, port: Function) -> PortSupport:
+        """Return what mode protect does with a port. On the simulator, nothing keeps it from any."""
+        ports = () if self.support is None else self.support.ports
+        return next((entry for entry in ports if entry.port == port.address), PortSupport(port=port.address))
 
 
 def find_refusal(state: HostState, port: Function, uses: Iterable[Use]) -> str:
@@ -120,7 +117,7 @@ def plan_steps(state: HostState, port: Function, conditions: Conditions) -> dict
         despite_firmware=conditions.despite_firmware,
         kernel_parameter=conditions.kernel_parameter,
     )
-    unprotected = _find_missing_protection(state, port, conditions)
+    unprotected = _find_missing_protection(port, conditions)
     reasons = {
         Step.TAKEOVER: unprotected,
         Step.KERNEL_RESET: unprotected or _find_kernel_reset_obstacle(state, port),
@@ -139,10 +136,10 @@ def plan_steps(state: HostState, port: Function, conditions: Conditions) -> dict
     return {step: why for step, why in reasons.items() if step not in unwanted}
 
 
-def _find_missing_protection(state: HostState, port: Function, conditions: Conditions) -> str:
+def _find_missing_protection(port: Function, conditions: Conditions) -> str:
     if conditions.running_mode not in {None, Mode.PROTECT}:
         return f"the services run in mode {conditions.running_mode}; stop them, and selftest starts its own"
-    if port.hotplug_capable and (why := find_protect_obstacle(state, port, conditions)):
+    if port.hotplug_capable and (why := conditions.find_support(port).protect):
         return f"mode protect leaves this slot to the kernel: {why}"
     return ""
 

@@ -29,7 +29,7 @@ from holdfast.shared.protocol.requests import Cause, HoldDriverPolicy
 from holdfast.shared.recovery.injection import FIRMWARE_FIRST_OVERRIDE
 
 from .host import StepFailed, StepSkipped, TestedHost
-from .plan import TRACED_STEPS, Conditions, Step, choose_fatal_error, find_protect_obstacle
+from .plan import TRACED_STEPS, Conditions, Step, choose_fatal_error
 from .port_trace import TraceRecorder
 from .report import WITHOUT_QUICK_RESEAT, Result, StepResult
 from .state import Differences, HostState, Survival, compare, compare_binding, was_removed
@@ -178,11 +178,7 @@ class StepRunner:
     @property
     def _is_protectable(self) -> bool:
         is_real = self._conditions.support is not None
-        return (
-            is_real
-            and self._port.hotplug_capable
-            and not find_protect_obstacle(self._initial, self._port, self._conditions)
-        )
+        return is_real and self._port.hotplug_capable and not self._conditions.find_support(self._port).protect
 
     async def _is_protected(self, session: HostClient) -> bool:
         is_chosen = (await session.topology()).control(self._address).is_protected

@@ -42,6 +42,11 @@ _LINK_POLL_S: Final = 0.01
 
 def may_carry_disk(slot: SysfsSlot) -> bool:
     """Return whether a block device is below the slot, or a NIC of a host that may use remote storage."""
+    return has_block_device(slot) or (has_nic(slot) and may_use_remote_storage(slot.root))
+
+
+def has_block_device(slot: SysfsSlot) -> bool:
+    """Return whether a block device is below the slot."""
     blocks = str(slot.root / "sys/class/block")
     port = f"/{slot.directory.name}/"
     with contextlib.suppress(FileNotFoundError):
@@ -49,7 +54,7 @@ def may_carry_disk(slot: SysfsSlot) -> bool:
             with contextlib.suppress(OSError):
                 if port in os.readlink(f"{blocks}/{name}"):  # noqa: PTH115
                     return True
-    return has_nic(slot) and may_use_remote_storage(slot.root)
+    return False
 
 
 def has_nic(slot: SysfsSlot) -> bool:

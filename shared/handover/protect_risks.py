@@ -1,13 +1,13 @@
 """The risks for which mode protect leaves a slot with the kernel, unless an operator accepts them. No I/O.
 
-The fabric applies these rules to a live host, and `holdfast plan` to a dump.
+They are an input of `slot_choice`.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.pcie.registers import SlotCapabilities
 
 REASON_NO_SLOT: Final = "not a hotplug slot, so pciehp never removes its device"
@@ -17,6 +17,7 @@ class RiskKind(StrEnum):
     """The name of a risk in HOLDFAST_OVERRIDE."""
 
     ATS = "ats"
+    DRIVE = "drive"
     DRIVER_RESETS = "driver-resets"
     IGNORE_HOTPLUG = "ignore-hotplug"
     INTERFACE_NAMES = "interface-names"
@@ -24,8 +25,9 @@ class RiskKind(StrEnum):
     VFIO = "vfio"
 
 
-# The risks that an operator has accepted, each for one port.
-Overrides: TypeAlias = Collection[tuple[Address, RiskKind]]
+# The risks that an operator has accepted, each at and below one port. None stands for all ports.
+Overrides: TypeAlias = Collection[tuple[Address | None, RiskKind]]
+_ALL_PORTS: Final = "all"
 
 
 class Risk(NamedTuple):
@@ -112,15 +114,29 @@ def make_driver_reset_risk(function: Address, driver: str) -> Risk:
     return Risk(RiskKind.DRIVER_RESETS, why)
 
 
-def describe_first_risk(slot: Address, risks: Iterable[Risk], overrides: Overrides = ()) -> str:
-    """Describe the first risk that is not accepted, and how to accept it. Return an empty string if there is none."""
-    risk = next((risk for risk in risks if (slot, risk.kind) not in overrides), None)
-    return "" if risk is None else f"{risk.description} (to protect it anyway: HOLDFAST_OVERRIDE={slot}={risk.kind})"
+def is_accepted(overrides: Overrides, path: Iterable[Address], kind: RiskKind) -> bool:
+    """Return whether a risk is accepted for a slot. `path`: its port, and the bridges above it."""
+    return any((port, kind) in overrides for port in (None, *path))
 
 
-def parse_override(text: str) -> tuple[Address, RiskKind]:
+def describe_override(slot: Address, kind: RiskKind) -> str:
+    """Return how to accept a risk."""
+    return f"(to protect it anyway: HOLDFAST_OVERRIDE={slot}={kind})"
+
+
+def describe_unmatched_overrides(overrides: Overrides, topology: Topology) -> Iterator[str]:
+    """Describe each override that names no port of a host, and so has no effect."""
+    for address, kind in sorted((address, kind) for address, kind in overrides if address is not None):
+        function = topology.find(address)
+        if function is None or not function.kind.is_bridge:
+            above = topology.port_above(address)
+            advice = "correct or remove it" if above is None else f"its port is {above.address}"
+            yield f"{address}={kind} in HOLDFAST_OVERRIDE has no effect: {address} is no port of this host; {advice}"
+
+
+def parse_override(text: str) -> tuple[Address | None, RiskKind]:
     """Parse one entry of HOLDFAST_OVERRIDE. Raises ValueError."""
-    port, _, kind = text.partition("=")
+    port, _, kind = (part.strip() for part in text.lower().partition("="))
     if kind not in tuple(RiskKind):
-        raise ValueError(f"write it as PORT=RISK, where RISK is one of {', '.join(RiskKind)}")
-    return Address.parse(port), RiskKind(kind)
+        raise ValueError(f"write it as PORT=RISK or {_ALL_PORTS}=RISK, where RISK is one of {', '.join(RiskKind)}")
+    return None if port == _ALL_PORTS else Address.parse(port), RiskKind(kind)

@@ -10,6 +10,7 @@ from holdfast.services.console.offline.protection import SlotCoverage, find_slot
 from holdfast.services.console.offline.source import LspciOption, SysfsOption, read_offline_source
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.handover.protect_risks import REASON_NO_SLOT, RiskKind
+from holdfast.shared.handover.slot_choice import Choice
 from holdfast.shared.health_rules.image import ConfigImage, HostDump
 from holdfast.shared.pcie import (
     CXL_PORT_CONTROL_OFFSET,
@@ -32,8 +33,9 @@ from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
 
-# The risks that can depend on what a dump does not show.
-_CONDITION_BY_RISK: Final = {
+# The reasons to leave a slot to pciehp that a dump does not show.
+_CONDITION_BY_REASON: Final[dict[str, str]] = {
+    Choice.NO_GAIN: "the kernel is 6.16 or later",
     RiskKind.ATS: "the IOMMU is Intel's",
     RiskKind.IGNORE_HOTPLUG: "the GPU may suspend",
     RiskKind.LOCKDOWN: "the kernel is locked down",
@@ -171,14 +173,18 @@ def _all_coverages(row: PortPlan) -> tuple[MaskCoverage, ...]:
 def _format_protection(coverage: SlotCoverage) -> str:
     if not coverage.protected:
         return "no hotplug slot" if coverage.why_not == REASON_NO_SLOT else "stays with the kernel"
-    conditions = " or ".join(_CONDITION_BY_RISK[RiskKind(kind)] for kind in coverage.unless)
+    conditions = " or ".join(_CONDITION_BY_REASON[reason] for reason in coverage.unless)
     return f"protected, unless {conditions}" if conditions else "protected"
 
 
 def _print_protection_summary(plans: Iterable[PortPlan]) -> None:
     slots = [row for row in plans if row.protect.why_not != REASON_NO_SLOT]
-    for row in (row for row in slots if not row.protect.protected):
-        print_status(f"{row.port} stays with the kernel: {row.protect.why_not}")
+    for row in slots:
+        if row.protect.protected:
+            print_status(f"{row.port} would be protected, which {row.protect.gain}")
+        else:
+            gain = f". Protection would gain: {row.protect.gain}" if row.protect.gain else ""
+            print_status(f"{row.port} stays with the kernel: {row.protect.why_not}{gain}")
     if slots:
         covered = sum(row.protect.protected for row in slots)
         print_status(

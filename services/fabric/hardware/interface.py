@@ -16,6 +16,7 @@ import msgspec
 
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
+from holdfast.shared.handover.slot_choice import SlotChoice
 from holdfast.shared.pcie import Address, Fence, Function, Identity, Incarnation, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, NodeAccess, PortService, Use
 from holdfast.shared.recovery.injection import AerError
@@ -292,8 +293,8 @@ class Kernel(Protocol):
     def read_slot_names(self) -> Mapping[Address, SlotName]:
         """Return the names of the slots that share a number, or have lost their first name."""
 
-    async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
-        """Return the slots that pciehp must keep in mode protect, each with the reason."""
+    async def choose_slots(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, SlotChoice]:
+        """Decide for each slot whether mode protect takes it, whatever the choice for the slots below it."""
 
     async def get_mode_support(self, topology: Topology) -> HostSupport | None:
         """Return which modes the kernel and the firmware allow on each port; None if there is no kernel."""

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
+from holdfast.shared.handover.slot_choice import SlotChoice
 from holdfast.shared.pcie import Address, Function, Identity, Incarnation, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 from holdfast.shared.recovery.injection import AerError
@@ -90,7 +91,7 @@ class NoKernel:
     def read_slot_names(self) -> Mapping[Address, SlotName]:
         return {}
 
-    async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
+    async def choose_slots(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, SlotChoice]:
         return {}
 
     async def get_mode_support(self, topology: Topology) -> HostSupport | None:

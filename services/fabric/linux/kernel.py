@@ -13,10 +13,11 @@ from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotNam
 from holdfast.shared.handover.disks import forget_removal, may_have_failed, read_removal_reason
 from holdfast.shared.handover.execute import hand_over, write_in_order
 from holdfast.shared.handover.plan import HandOverAction, SlotFacts
-from holdfast.shared.handover.protect_risks import Overrides, RiskKind
+from holdfast.shared.handover.protect_risks import Overrides, RiskKind, is_accepted
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.handover.removed_cards import mark_removed_card, return_slot_of_removed_card
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
+from holdfast.shared.handover.slot_choice import Choice, SlotChoice
 from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.linux import (
     HostUnreadableError,
@@ -155,8 +156,12 @@ class LinuxKernel:
         try:
             await preserve_interface_names(self._files, port, name)
         except SysfsError:
-            if (port, RiskKind.INTERFACE_NAMES) not in self._overrides:
+            if not self._is_accepted(port, RiskKind.INTERFACE_NAMES):
                 raise
+
+    def _is_accepted(self, port: Address, kind: RiskKind) -> bool:
+        path = filter(None, map(parse_address_or_none, self._files.function_directory(port).resolve().parts))
+        return is_accepted(self._overrides, (port, *path), kind)
 
     async def bind_services(self, port: Address, services: PortService) -> None:
         """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset, or on its button."""
@@ -289,13 +294,15 @@ class LinuxKernel:
             return self._slot_names.read_contested_names()
         return {}
 
-    async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
-        """Return the slots that pciehp must keep in mode protect, each with the reason."""
-        obstacles = await asyncio.to_thread(self._inspector.find_protect_obstacles, slots, topology)
+    async def choose_slots(self, slots: Collection[Address], topology: Topology) -> dict[Address, SlotChoice]:
+        """Decide for each slot whether mode protect takes it, whatever the choice for the slots below it."""
+        choices = await asyncio.to_thread(self._inspector.choose_slots, slots, topology)
         if self._watchdog is None or not (defect := self._watchdog.status.defect):
-            return obstacles
-        own = await asyncio.to_thread(self._uses.system_disks.select_slots, slots)
-        return dict.fromkeys(own, f"the system may run from this card, and {defect}") | obstacles
+            return choices
+        protected = [slot for slot in slots if choices[slot].choice is Choice.PROTECTED]
+        own = await asyncio.to_thread(self._uses.system_disks.select_slots, protected)
+        impossible = SlotChoice(Choice.IMPOSSIBLE, f"the system may run from this card, and {defect}")
+        return choices | dict.fromkeys(own, impossible)
 
     async def get_mode_support(self, topology: Topology) -> HostSupport:
         """Return which modes the kernel and the firmware allow on each port."""
@@ -449,7 +456,7 @@ class LinuxKernel:
             port,
             self._disabled_resets,
             may_be_open=PortService.AER in services,
-            keeps_vfio=(port, RiskKind.VFIO) in self._overrides,
+            keeps_vfio=self._is_accepted(port, RiskKind.VFIO),
             recent_scan=recent,
         ):
             await unbind_services(self._files, port, services)

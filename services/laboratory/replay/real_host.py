@@ -24,6 +24,7 @@ _ERROR_CAUSES: Final = _CAUSES_WITH_RESET | {Cause.AER_NONFATAL}
 _FAILED_VERDICTS: Final = frozenset({Verdict.FAILED, Verdict.QUARANTINED})
 _REMOVED_RESULTS: Final = frozenset({DeviceResult.LOST, DeviceResult.REMOVED})
 _KERNEL_MODES: Final = (Mode.OBSERVE, Mode.GUARD, Mode.PROTECT)
+_STORAGE_DRIVERS: Final = frozenset({"ahci", "megaraid_sas", "mpi3mr", "mpt3sas", "nvme", "smartpqi"})
 _SIMULATOR_ONLY_TEXT: Final = "only the simulator gives this result"
 
 
@@ -130,6 +131,9 @@ def _classify_survivor(device: _SurvivorConditions) -> tuple[tuple[Mode, ...], s
             (f"mode protect gives this result with HOLDFAST_OVERRIDE=PORT={RiskKind.DRIVER_RESETS}. Otherwise it "
             f"leaves the slot to pciehp, because {device.driver} can reset its own card just as pciehp is unbound, "
             "which can crash the kernel. `make demo-guest` shows such a recovery on a real kernel in QEMU.")),
+        (device.driver in _STORAGE_DRIVERS, (Mode.PROTECT,),
+            (f"mode protect gives this result with HOLDFAST_OVERRIDE=PORT={RiskKind.DRIVE}. Otherwise it leaves the "
+            "slot of a drive to pciehp, which may remove the drive.")),
         (True, (Mode.PROTECT,),
             ("mode protect gives this result: the kernel calls the driver's error callbacks, and Holdfast defers "
             "hotplug. Without it, pciehp may remove the card. `make demo-guest` shows this on a real kernel in QEMU.")),

@@ -78,15 +78,31 @@ class SimulatedHost:
         self.services: tuple[str, ...] = SIMULATED_SERVICES
         self.kernel: SimulatedKernel | None = None
 
-    def enable_kernel_model(self, mode: Mode, *, has_new_uevents: bool = False) -> SimulatedKernel:
-        """Run the host in mode guard or protect, on a simulated kernel. Must be called before `start`."""
+    def enable_kernel_model(
+        self,
+        mode: Mode,
+        *,
+        has_new_uevents: bool = False,
+        ignores_own_resets: bool = False,
+        protects_drives: bool = False,
+    ) -> SimulatedKernel:
+        """Run the host in mode guard or protect, on a simulated kernel. Must be called before `start`.
+
+        `protects_drives` sets the override `drive` for all ports. The other options are those of `SimulatedKernel`.
+        """
+        if protects_drives:
+            self._settings = msgspec.structs.replace(self._settings, override=(*self._settings.override, "all=drive"))
         self.services = SERVICES_BY_KERNEL_MODE[mode]
         # A recorded plan reproduces its fault only with the same sequence of messages, heartbeats included.
         self._settings = msgspec.structs.replace(
             self._settings, hardware=HardwareKind.LINUX, mode=mode, owner_renewal=OwnerRenewal.WRITE
         )
         self.kernel = SimulatedKernel(
-            self.machine, self._loop.context_for(self._board), has_new_uevents=has_new_uevents
+            self.machine,
+            self._loop.context_for(self._board),
+            has_new_uevents=has_new_uevents,
+            ignores_own_resets=ignores_own_resets,
+            overrides=self._settings.overrides,
         )
         self.kernel.on_step = self._notify_step
         self.kernel.hand_overs.grace_s = self._settings.removal_grace_s

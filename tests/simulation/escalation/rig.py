@@ -63,12 +63,13 @@ SEATS: Final = {
 class Rig:
     """A running host. `steps` lists what has reached the card, as the simulated hardware saw it."""
 
-    def __init__(self, seat, mode, **environment):
+    def __init__(self, seat, mode, *, protects_drives=True, ignores_own_resets=False, **environment):
         self.seat, self.mode = seat, mode
         self.loop = asyncio.get_running_loop()
         self.stack = SimulatedTestStack(self.loop, seat.topology, environment)
         self.host = self.stack.simulated_host
-        self.kernel = None if mode is Mode.OWN else self.host.enable_kernel_model(mode)
+        traits = {"protects_drives": protects_drives, "ignores_own_resets": ignores_own_resets}
+        self.kernel = None if mode is Mode.OWN else self.host.enable_kernel_model(mode, **traits)
         self.bench = Bench(self.stack)
         self.port = self.find(seat.port).port
         self.root_port = str(self.port.function.topmost_function.address)

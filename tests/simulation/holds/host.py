@@ -104,8 +104,8 @@ class Host(Rig):
 
 
 @contextlib.asynccontextmanager
-async def start_host(shape, mode):
-    host = Host(Seat(shape.topology, shape.slot), mode)
+async def start_host(shape, mode, *, protects_drives=False, **options):
+    host = Host(Seat(shape.topology, shape.slot), mode, protects_drives=protects_drives, **options)
     async with host.bench:
         await asyncio.sleep(_START_S)
         host.remember_state()

@@ -60,7 +60,7 @@ async def session(monkeypatch):
     loop, server = asyncio.get_running_loop(), MemoryServer()
     topology = slot(1, surprise_down_masked=True) + SWITCH
     host = SimulatedHost(loop, topology, server, Settings(hosts=("lab",)), random.Random(0))  # noqa: S311
-    host.enable_kernel_model(Mode.PROTECT)
+    host.enable_kernel_model(Mode.PROTECT, protects_drives=True)
     await host.start()
     await asyncio.sleep(5)
     yield Session(MemoryBus(server, {"instance": "test", "hosts": "lab"}), BusTarget("memory", "lab"))

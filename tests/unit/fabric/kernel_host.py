@@ -16,6 +16,8 @@ from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.topology.loader import parse_topology
 from holdfast.services.machine.topology.specs import DriverSpec
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.protect_risks import RiskKind
+from holdfast.shared.handover.slot_choice import Choice, SlotChoice
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Mode
@@ -64,7 +66,9 @@ class KernelHost(HardwareWithKernel):
         raw = SimulatedHardware(
             self.machine, loop.current_node, loop, lambda *write: self.writes.append(write), lambda: None
         )
-        super().__init__(raw, SimulatedKernel(self.machine, contextvars.copy_context()), mode)
+        super().__init__(
+            raw, SimulatedKernel(self.machine, contextvars.copy_context(), overrides={(None, RiskKind.DRIVE)}), mode
+        )
         self.mode, self.owned_ports = mode, owned_ports
         # What the model does not simulate:
         self.locked_down = False
@@ -88,10 +92,11 @@ class KernelHost(HardwareWithKernel):
             selected = set(functions)
             return (*await find_drivers(selected), *(use for use in self.uses if use.function in selected))
 
-        async def find_protect_obstacles(slots, _topology):
-            return {slot: why for slot, why in self.obstacles.items() if slot in slots}
+        async def choose_slots(slots, topology):
+            obstacles = {slot: SlotChoice(Choice.IMPOSSIBLE, why) for slot, why in self.obstacles.items()}
+            return {slot: obstacles.get(slot) or kernel.choose_slot(slot, topology) for slot in slots}
 
-        kernel.find_device_uses, kernel.find_protect_obstacles = find_device_uses, find_protect_obstacles
+        kernel.find_device_uses, kernel.choose_slots = find_device_uses, choose_slots
         kernel.ignored_ports = lambda: frozenset(self.ignored)
         kernel.is_naming_devices = lambda: self.is_udev_busy
 

@@ -30,11 +30,11 @@ def tree(tmp_path: Path) -> LinuxTree:
 
 def inspector(tree: LinuxTree, *overrides) -> SlotInspector:
     files = PciSysfs(tree.root)
-    return SlotInspector(files, RecoveryMonitor(files), overrides)
+    return SlotInspector(files, RecoveryMonitor(files), {(None, RiskKind.DRIVE), *overrides})
 
 
 def obstacle(tree: LinuxTree, *overrides) -> str:
-    return inspector(tree, *overrides).find_protect_obstacles((ROOT,), tree.read_topology()).get(ROOT, "")
+    return inspector(tree, *overrides).choose_slots((ROOT,), tree.read_topology())[ROOT].why_not
 
 
 @pytest.mark.parametrize("file", ["stack", "comm"])
@@ -182,7 +182,7 @@ def add_risk(tree, kind):
             tree.file("sys/kernel/security/lockdown", "none [integrity] confidentiality\n")
 
 
-@pytest.mark.parametrize("kind", RiskKind)
+@pytest.mark.parametrize("kind", sorted(set(RiskKind) - {RiskKind.DRIVE}))
 def test_each_risk_names_the_override_that_accepts_it_for_its_port_alone(tree, kind) -> None:
     add_risk(tree, kind)
     override = parse_override(obstacle(tree).partition("HOLDFAST_OVERRIDE=")[2].removesuffix(")"))
@@ -229,4 +229,4 @@ def test_pciehp_waits_for_dpc_follows_the_kernel_config(
 def test_the_firmware_is_not_blamed_for_a_slot_that_has_just_been_removed(tree) -> None:
     topology = tree.read_topology()
     tree.directory(ROOT).unlink()
-    assert "removed" in inspector(tree).find_protect_obstacles([ROOT], topology)[ROOT]
+    assert "removed" in inspector(tree).choose_slots([ROOT], topology)[ROOT].why_not

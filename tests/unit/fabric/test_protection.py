@@ -273,11 +273,13 @@ async def test_a_slow_search_for_vfio_users_holds_no_lock(host: ProtectedHost, m
     await host.run(2)
     locks, busy = host.rig.fabric._locks, []
 
-    async def search(*_: object) -> dict[Address, str]:
-        busy.append(bool(locks._held_since) or not locks._subtree_locks_allowed.is_set())
-        return {}
+    choose_slots = host.kernel.choose_slots
 
-    monkeypatch.setattr(host.kernel, "find_protect_obstacles", search)
+    async def search(*arguments):
+        busy.append(bool(locks._held_since) or not locks._subtree_locks_allowed.is_set())
+        return await choose_slots(*arguments)
+
+    monkeypatch.setattr(host.kernel, "choose_slots", search)
     await host.rig.fabric.port_owner.reconcile()
     assert busy == [False]
 
@@ -477,16 +479,17 @@ async def test_a_card_that_bounces_stays_with_pciehp(vacant: ProtectedHost) -> N
 
 @pytest.mark.parametrize("returns", [False, True], ids=["pulled", "reseated"])
 async def test_a_card_that_changes_during_the_search_for_obstacles_stays_with_pciehp(vacant, monkeypatch, returns):
-    async def search(*_):
+    async def search(*arguments):
         monkeypatch.undo()
+        choices = await vacant.kernel.choose_slots(*arguments)
         await vacant.pull_card(OTHER)
         if returns:
             await vacant.insert_card(OTHER)
-        return {}
+        return choices
 
     await vacant.insert_card(OTHER)
     await asyncio.sleep(2)
-    monkeypatch.setattr(vacant.kernel, "find_protect_obstacles", search)
+    monkeypatch.setattr(vacant.kernel, "choose_slots", search)
     await vacant.rig.fabric.port_owner.protection.take_settled_slots()
     assert vacant.slots_with_pciehp() == {OTHER}
 

@@ -4,6 +4,7 @@ import pytest
 
 from holdfast.services.fabric.hardware.interface import WatchdogStatus
 from holdfast.services.fabric.linux.kernel import LinuxKernel
+from holdfast.shared.handover.protect_risks import RiskKind
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import DeviceType
@@ -32,7 +33,13 @@ def kernel(tree):
     tree.link("sys/class/block/md0", tree.root / ARRAY)
     tree.file("proc/1/mountinfo", ROOT_MOUNT)
     tree.add_thread(2, "kthreadd")
-    return LinuxKernel(PciSysfs(tree.root), {}, run_dir=tree.root, ledger=tree.root / "state/ledger")
+    return LinuxKernel(
+        PciSysfs(tree.root),
+        {},
+        run_dir=tree.root,
+        overrides={(None, RiskKind.DRIVE)},
+        ledger=tree.root / "state/ledger",
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,10 +55,10 @@ def kernel(tree):
 )
 async def test_only_the_systems_slots_stay_with_pciehp_and_only_for_a_defect(tree, kernel, file, text, count):
     tree.file(file, text)
-    assert await kernel.find_protect_obstacles(PORTS, tree.read_topology()) == {}
+    assert not any(chosen.why_not for chosen in (await kernel.choose_slots(PORTS, tree.read_topology())).values())
     kernel._watchdog.status = WatchdogStatus(defect="no locked memory")
-    obstacles = await kernel.find_protect_obstacles(PORTS, tree.read_topology())
-    assert [port for port, why in obstacles.items() if "no locked memory" in why] == PORTS[:count]
+    choices = await kernel.choose_slots(PORTS, tree.read_topology())
+    assert [port for port, chosen in choices.items() if "no locked memory" in chosen.why_not] == PORTS[:count]
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ async def rig(stopped_rig):
 @pytest.fixture
 async def protected(tmp_path):
     rig = KernelRig(tmp_path, mode=Mode.PROTECT)
-    rig.host.enable_kernel_model(Mode.PROTECT)
+    rig.host.enable_kernel_model(Mode.PROTECT, protects_drives=True)
     await rig.start()
     await rig.host.launch_service("hotplug").wait_ready()
     await wait_until(lambda: not (has_pciehp(rig) or has_pciehp(rig, OTHER_PORT)))

@@ -29,7 +29,7 @@ SECOND = Address.parse("01:00.1")
 async def test_removed_functions_are_not_awaited(mode, drivers, removed):
     loop, server = asyncio.get_running_loop(), MemoryServer()
     host = SimulatedHost(loop, slot(1) + card(str(SECOND)), server, Settings(hosts=("lab",)), random.Random(0))  # noqa: S311
-    devices = host.enable_kernel_model(mode).devices
+    devices = host.enable_kernel_model(mode, protects_drives=True).devices
     await host.start()
     await asyncio.sleep(10)
     bus, before = MemoryBus(server), dict(devices.by_address)

@@ -19,7 +19,7 @@ async def test_one_service_replies_and_the_other_leaves_the_request_to_it(tmp_pa
     left = []
     monkeypatch.setattr(_MemoryRequest, "leave_to_other_service", lambda request: left.append(request.subject))
     rig = KernelRig(tmp_path, mode=Mode.PROTECT, own=(str(PORT),))
-    rig.host.enable_kernel_model(Mode.PROTECT)
+    rig.host.enable_kernel_model(Mode.PROTECT, protects_drives=True)
     await rig.start()
     rig.host.launch_service("hotplug")
     await wait_until(lambda: not has_pciehp(rig))

@@ -17,7 +17,7 @@ pytestmark = simulated()
 @pytest.mark.parametrize(("number", "is_returned"), [(signal.SIGTERM, True), (signal.SIGKILL, False)])
 async def test_only_the_slot_whose_link_drops_returns_to_pciehp_before_the_timeout(tmp_path, number, is_returned):
     rig = KernelRig(tmp_path, mode=Mode.PROTECT)
-    rig.host.enable_kernel_model(Mode.PROTECT)
+    rig.host.enable_kernel_model(Mode.PROTECT, protects_drives=True)
     await rig.start()
     hotplug = rig.host.launch_service("hotplug")
     await wait_until(lambda: not (has_pciehp(rig) or has_pciehp(rig, OTHER_PORT)))

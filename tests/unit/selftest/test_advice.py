@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from holdfast.services.fabric.hardware.port_support import make_port_support
 from holdfast.services.selftest import progress
 from holdfast.services.selftest.advice import describe_benefit, recommend
 from holdfast.services.selftest.error_path import Route, find_error_path
@@ -10,23 +11,39 @@ from holdfast.services.selftest.machine import parse_osc_grants
 from holdfast.services.selftest.plan import Conditions, Step, plan_steps
 from holdfast.services.selftest.report import Result, StepResult, answer
 from holdfast.services.selftest.state import HostState
+from holdfast.shared.handover.protect_risks import RiskKind
+from holdfast.shared.handover.slot_choice import Choice, Content, KernelTraits, SlotChoice, SlotTraits, choose_slot
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.pcie import Address, parse_topology
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.fabric import HostSupport, PortService, PortSupport
+from holdfast.shared.protocol.fabric import HostSupport, PortService
 from tests.unit.console.audit.audit_images import DPC, DRIVE, PORT, drive, port
 
 NATIVE = PortService.AER | PortService.DPC
 HARMLESS = (Step.TAKEOVER, Step.KERNEL_RESET)
 
 
-def server(*, dpc=True, services=PortService.HOTPLUG, firmware_first=True, edr=True, obstacle="", **fields):
-    """Return the arguments of a decision, for a drive in a slot."""
+def server(
+    *,
+    dpc=True,
+    services=PortService.HOTPLUG,
+    firmware_first=True,
+    edr=True,
+    obstacle="",
+    content=Content.ADAPTER,
+    is_new_kernel=False,
+    overrides=(),
+    **fields,
+):
+    """Return the arguments of a decision, for a card in a slot."""
     images = {PORT: port({(reg.DPC_CONTROL, DPC): int(dpc)}).config, DRIVE: drive().config}
     topology = msgspec.structs.replace(parse_topology(images), owned_ports=(), firmware_first=firmware_first)
     fields = {"drivers": {DRIVE: "nvme"}, "reset_methods": {DRIVE: "flr bus"}} | fields
     state = HostState(topology=topology, images=images, services={PORT: services}, **fields)
-    support = HostSupport(ports=(PortSupport(port=PORT, protect=obstacle),))
+    chosen = choose_slot(SlotTraits((PORT,), content, dpc, False), KernelTraits(is_new_kernel, True), overrides)
+    support = HostSupport(
+        ports=(make_port_support(PORT, SlotChoice(Choice.IMPOSSIBLE, obstacle) if obstacle else chosen),)
+    )
     return state, topology.get(PORT), Conditions(support=support, kernel_has_edr=edr)
 
 
@@ -38,15 +55,17 @@ def results(*passed, failed=()):
 @pytest.mark.parametrize(
     ("host", "route", "benefit"),
     [
-        ({}, Route.EDR, "if the firmware reports it"),
-        ({"edr": None}, Route.EDR, "if the firmware reports it"),
+        ({}, Route.EDR, "the firmware must report"),
+        ({"edr": None}, Route.EDR, "the firmware must report"),
         ({"edr": False}, Route.NONE, "nothing: this kernel lacks CONFIG_PCIE_EDR"),
-        ({"edr": False, "dpc": False}, Route.GHES, "if the firmware reports the error"),
-        ({"edr": False, "services": PortService.DPC}, Route.DPC, "through DPC"),  # pcie_ports=dpc-native
-        ({"firmware_first": False, "services": NATIVE}, Route.DPC, "through DPC"),
-        ({"firmware_first": False, "services": NATIVE, "dpc": False}, Route.AER, "no DPC here"),
+        ({"edr": False, "dpc": False}, Route.GHES, "the firmware must report"),
+        ({"edr": False, "services": PortService.DPC}, Route.DPC, "through a DPC"),  # pcie_ports=dpc-native
+        ({"firmware_first": False, "services": NATIVE}, Route.DPC, "through a DPC"),
+        ({"firmware_first": False, "services": NATIVE, "dpc": False}, Route.AER, "own bus resets"),
+        ({"dpc": False, "is_new_kernel": True}, Route.GHES, "stays with pciehp: nothing can be gained"),
+        ({"content": Content.DRIVE}, Route.EDR, "=drive). Protection would gain: keeps the drive"),
         ({"firmware_first": False, "dpc": False}, Route.NONE, "nothing: the kernel has no AER driver"),
-        ({"obstacle": "acpiphp"}, Route.EDR, "nothing: acpiphp"),
+        ({"obstacle": "acpiphp"}, Route.EDR, "stays with pciehp: acpiphp"),
     ],
 )
 def test_the_route_of_a_fatal_error(host, route, benefit):
@@ -90,6 +109,25 @@ def test_protect_is_recommended_only_after_it_has_kept_the_device(host, steps, t
         turn_on,
         True,
     )
+
+
+@pytest.mark.parametrize(
+    ("content", "is_new_kernel", "dpc", "is_lost", "text"),
+    [
+        (Content.DRIVE, False, True, None, f"turn mode protect on, with HOLDFAST_OVERRIDE={PORT}=drive, if you accept"),
+        (Content.DRIVE, True, True, True, "turn mode protect on, with"),
+        (Content.DRIVE, True, True, None, "leave this drive to pciehp"),
+        (Content.DRIVE, False, False, None, "leave this drive to pciehp"),
+        (Content.DRIVE, False, True, False, "this device did not need mode protect"),
+        (Content.ADAPTER, False, True, False, "this device did not need mode protect"),
+        (Content.ADAPTER, True, False, None, "do not turn mode protect on for this device"),
+    ],
+)
+def test_protection_is_recommended_only_where_it_gains(content, is_new_kernel, dpc, is_lost, text):
+    host = server(content=content, is_new_kernel=is_new_kernel, dpc=dpc, overrides={(None, RiskKind.DRIVE)})
+    alone = StepResult(step=Step.LINUX_ALONE, result=Result.PASS, details=("why",), device_lost=is_lost)
+    found = recommend(*host, [*results(*HARMLESS), alone])
+    assert (found.text[: len(text)], found.turn_on) == (text, text.startswith("turn"))
 
 
 def test_running_services_do_not_show_the_return_of_the_slot():

@@ -3,35 +3,50 @@
 import contextlib
 import gzip
 from collections.abc import Collection, Iterable, Iterator
+from functools import cached_property
 from typing import Final
 
+from holdfast.services.fabric.hardware.port_support import make_port_support
+from holdfast.services.fabric.linux.config_space import read_config
 from holdfast.services.fabric.linux.driver_modules import DriverModules
 from holdfast.services.fabric.linux.interface_names import find_naming_obstacle
 from holdfast.services.fabric.linux.native_control import find_blocking_parameter, find_own_mode_obstacle
 from holdfast.services.fabric.linux.port_services import available_services, read_services
+from holdfast.shared.handover.disks import has_block_device
 from holdfast.shared.handover.protect_risks import (
-    REASON_NO_SLOT,
     FunctionTraits,
     KernelCall,
     Overrides,
     Risk,
     RiskKind,
-    describe_first_risk,
+    describe_unmatched_overrides,
     find_function_risks,
     find_lockdown_risks,
+    is_accepted,
     make_driver_reset_risk,
     make_vfio_risk,
 )
-from holdfast.shared.handover.slot import is_locked_down, uses_ats_with_intel_iommu
+from holdfast.shared.handover.slot import SysfsSlot, is_locked_down, uses_ats_with_intel_iommu
+from holdfast.shared.handover.slot_choice import (
+    Choice,
+    KernelTraits,
+    SlotChoice,
+    SlotTraits,
+    choose_slot,
+    classify_content,
+    leave_slots_above,
+)
 from holdfast.shared.linux import HostUnreadableError, PciSysfs, list_directory, read_text
-from holdfast.shared.pcie import Address, Function, Owner, Topology
-from holdfast.shared.protocol.fabric import HostSupport, PortService, PortSupport, ResettingDriver
-from holdfast.shared.recovery import describe_hotplug_owner
+from holdfast.shared.pcie import Address, Function, Owner, Topology, all_ones
+from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protocol.fabric import HostSupport, PortService, ResettingDriver
+from holdfast.shared.recovery import DPC_TRIGGER_ENABLES, describe_hotplug_owner
 
 from .activity import RecoveryMonitor
 
 _SLOTS_DIR: Final = "sys/bus/pci/slots"
 _REASON_ACPIPHP: Final = "acpiphp drives this slot, not pciehp"
+_IGNORES_OWN_RESETS_SYMBOL: Final = b" pci_hp_spurious_link_change\n"  # since Linux 6.16, and in its backports
 
 
 class SlotInspector:
@@ -43,19 +58,51 @@ class SlotInspector:
         self._overrides = overrides
         self._modules = DriverModules(files)
 
-    def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
-        """Return the slots that must stay with the kernel in mode protect, each with the reason."""
-        reasons = {slot: self._find_obstacle(topology.get(slot), topology) for slot in slots}
-        return {slot: why for slot, why in reasons.items() if why}
+    @cached_property
+    def _kernel(self) -> KernelTraits:
+        return KernelTraits(_ignores_own_resets(self._files), _waits_for_dpc(self._files))
 
-    def _find_obstacle(self, slot: Function, topology: Topology) -> str:
+    def choose_slots(self, slots: Collection[Address], topology: Topology) -> dict[Address, SlotChoice]:
+        """Decide for each slot whether mode protect takes it, whatever the choice for the slots below it."""
+        return {slot: self._choose_slot(topology.get(slot), topology) for slot in slots}
+
+    def _choose_slot(self, slot: Function, topology: Topology) -> SlotChoice:
         try:
             if PortService.HOTPLUG not in available_services(self._files, slot.address):
-                return _explain_missing_pciehp(self._files, slot)
-            undetectable = self._recoveries.find_detection_obstacle(topology.path_to_root(slot.address))
-            return undetectable or describe_first_risk(slot.address, self._find_risks(slot, topology), self._overrides)
+                return SlotChoice(Choice.IMPOSSIBLE, _explain_missing_pciehp(self._files, slot))
+            traits = self._read_slot_traits(slot, topology)
+            chosen = choose_slot(traits, self._kernel, self._overrides)
+            if chosen.choice is Choice.PROTECTED and (why := self._recoveries.find_detection_obstacle(traits.path)):
+                return chosen._replace(choice=Choice.IMPOSSIBLE, why_not=why)
         except (OSError, HostUnreadableError) as error:
-            return f"cannot inspect the slot: {error}"
+            return SlotChoice(Choice.UNKNOWN, f"cannot inspect the slot: {error}")
+        return chosen
+
+    def _read_slot_traits(self, slot: Function, topology: Topology) -> SlotTraits:
+        files = self._files
+        port = slot.address
+        drivers = {function: files.driver_name(function) for function in files.list_subtree(port) if function != port}
+        has_disk = bool(drivers) and has_block_device(SysfsSlot(files.root, str(port)))
+        return SlotTraits(
+            path=topology.path_to_root(port),
+            content=classify_content(port, topology, drivers, has_block_device=has_disk),
+            has_dpc=bool(drivers) and self._is_dpc_enabled((slot, *topology.ancestors(port))),
+            declares_pins=slot.can_disable_in_band_presence,
+            risks=tuple(self._find_risks(slot, topology)),
+        )
+
+    def _is_dpc_enabled(self, ports: Iterable[Function]) -> bool | None:
+        """Return whether DPC is enabled at one of these ports; None if one that may have it does not respond."""
+        is_enabled: bool | None = False
+        width = reg.DPC_CONTROL.width
+        for port in (port for port in ports if port.capabilities.dpc):
+            config = self._files.function_directory(port.address) / "config"
+            control = int.from_bytes(read_config(config, port.register_offset(reg.DPC_CONTROL), width), "little")
+            if control == all_ones(width):
+                is_enabled = None
+            elif control & DPC_TRIGGER_ENABLES:
+                return True
+        return is_enabled
 
     def _find_risks(self, slot: Function, topology: Topology) -> Iterator[Risk]:
         files = self._files
@@ -106,7 +153,9 @@ class SlotInspector:
         files = self._files
         ports = [function for function in topology if function.is_port]
         slots = [port.address for port in ports if port.hotplug_capable]
-        obstacles = self.find_protect_obstacles(slots, topology)
+        own_choices = self.choose_slots(slots, topology)
+        obstacles = {slot: chosen.why_not for slot, chosen in own_choices.items()}
+        choices = leave_slots_above(own_choices, topology)
         firmware_reasons = {_REASON_ACPIPHP, describe_hotplug_owner(find_blocking_parameter(files))}
         roots = (port.address for port in ports if port.parent is None)
         own_obstacles = {root: find_own_mode_obstacle(files, root) for root in roots}
@@ -115,16 +164,17 @@ class SlotInspector:
             obstacle = obstacles.get(port.address, "")
             root = topology.path_to_root(port.address)[-1]
             port_support.append(
-                PortSupport(
-                    port=port.address,
+                make_port_support(
+                    port.address,
+                    choices.get(port.address),
                     guard=obstacle if obstacle in firmware_reasons else "",
-                    protect=obstacle if port.hotplug_capable else REASON_NO_SLOT,
                     own=own_obstacles.get(root, "it is not below a root port"),
                 )
             )
         return HostSupport(
             ports=tuple(port_support),
-            pciehp_waits_for_dpc=_waits_for_dpc(files),
+            pciehp_waits_for_dpc=self._kernel.waits_for_dpc,
+            unmatched_overrides=tuple(describe_unmatched_overrides(self._overrides, topology)),
             probe_obstacle=self._recoveries.probe_obstacle,
             resetting_drivers=tuple(
                 driver
@@ -144,7 +194,8 @@ class SlotInspector:
         card = _list_card(slot, topology)
         yield from self._list_known_resetting_drivers(slot, topology)
         # Only in these cases is pciehp unbound while a program may have the card open.
-        if (slot, RiskKind.VFIO) in self._overrides or topology.control(slot).errors is Owner.HOLDFAST:
+        accepts_vfio = is_accepted(self._overrides, topology.path_to_root(slot), RiskKind.VFIO)
+        if accepts_vfio or topology.control(slot).errors is Owner.HOLDFAST:
             for function in (function for function in card if may_be_passed_through(self._files, function)):
                 yield ResettingDriver(function=function, driver=self._files.driver_name(function) or "VFIO")
 
@@ -171,6 +222,14 @@ def _explain_missing_pciehp(files: PciSysfs, slot: Function) -> str:
         read_text(slot_dir / "address") == address and (slot_dir / "power").exists() for slot_dir in slot_dirs
     )
     return _REASON_ACPIPHP if has_driver else describe_hotplug_owner(find_blocking_parameter(files))
+
+
+def _ignores_own_resets(files: PciSysfs) -> bool | None:
+    """Return whether pciehp ignores the link changes of the kernel's resets; None if the kernel lists no symbols."""
+    with contextlib.suppress(OSError):
+        if symbols := (files.root / "proc/kallsyms").read_bytes():
+            return _IGNORES_OWN_RESETS_SYMBOL in symbols
+    return None
 
 
 def _waits_for_dpc(files: PciSysfs) -> bool | None:

@@ -66,7 +66,13 @@ class KernelModeRun(SimulationRun):
 
     def __init__(self, loop: SimulatedLoop, plan: SimulationPlan) -> None:
         super().__init__(loop, plan)
-        self._kernel = self._host.enable_kernel_model(plan.mode, has_new_uevents=plan.kernel_config.has_new_uevents)
+        config = plan.kernel_config
+        self._kernel = self._host.enable_kernel_model(
+            plan.mode,
+            has_new_uevents=config.has_new_uevents,
+            ignores_own_resets=config.ignores_own_resets,
+            protects_drives=config.protects_drives,
+        )
         self._has_faults = not all(
             isinstance(action, HardwareInjection | OperatorRequest | DriverChange | ClockRateFault)
             for action in plan.actions

@@ -163,6 +163,8 @@ class KernelConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     firmware_first: bool = False  # the kernel recovers containments in a kworker (EDR), and receives no AER interrupt
     has_new_uevents: bool = False  # a recovery sends the uevents of Linux 6.18
+    ignores_own_resets: bool = False  # pciehp is that of Linux 6.16
+    protects_drives: bool = True  # the override `drive`; plans without this field were recorded with it
 
 
 class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -277,7 +279,13 @@ def _generate_kernel_plan(
     everything = (*work, *fault_actions, *series, *late_reads, *outage, *dead, *changes)
     actions = tuple(sorted(everything, key=lambda action: action.at))
     firmware_first = random_chance(_make_seeded_rng(seed, "firmware"), 0.3)
-    host = KernelConfig(firmware_first=firmware_first, has_new_uevents=has_new_uevents)
+    choice_rng = _make_seeded_rng(seed, "slot choice")
+    host = KernelConfig(
+        firmware_first=firmware_first,
+        has_new_uevents=has_new_uevents,
+        protects_drives=random_chance(choice_rng, 0.5),
+        ignores_own_resets=has_new_uevents or random_chance(choice_rng, 0.2),
+    )
     plan = SimulationPlan(seed=seed, topology=topology, actions=actions)
     return msgspec.structs.replace(plan, **{mode.value: host})
 

@@ -10,6 +10,7 @@ from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.shared.handover.card import read_card
 from holdfast.shared.handover.reading import CardKind
+from holdfast.shared.handover.slot_choice import Choice, leave_slots_above
 from holdfast.shared.handover.verdict import LINK_RECOVERY_S
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as reg
@@ -242,16 +243,19 @@ def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Add
 
 
 def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -> Iterator[Violation]:
-    """Yield the slots in the wrong hands: only an occupied one in mode protect may lack pciehp."""
+    """Yield the slots in the wrong hands: only an occupied one that mode protect chooses may lack pciehp."""
+    slots = (slot.address for slot in topology if slot.hotplug_capable and mode is Mode.PROTECT)
+    choices = leave_slots_above({slot: kernel.choose_slot(slot, topology) for slot in slots}, topology)
     for address, slot in kernel.slots.items():
         if not kernel.devices.function_responds(address):
             continue
-        must_be_protected = mode is Mode.PROTECT and bool(kernel.devices.devices_below(address))
+        is_chosen = address in choices and choices[address].choice is Choice.PROTECTED
+        must_be_protected = is_chosen and bool(kernel.devices.devices_below(address))
         # The fabric takes no slot that looks empty. A containment can hide the card. And Linux alone misses a pull that
         # has made it reset the switch, in a slot that Holdfast has never had.
         if slot.is_bound and not slot.has_card:
             must_be_protected &= slot.was_unbound and not kernel.devices.is_contained(address)
-        if mode is Mode.PROTECT and not topology.control(address).is_protected:
+        if is_chosen and not topology.control(address).is_protected:
             yield Violation(Harm.NONE, f"P2: {address} is not among the slots that mode protect has chosen")
         if slot.is_bound is must_be_protected:
             yield (

@@ -4,17 +4,32 @@ import asyncio
 import contextvars
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, SuspendPreparation, WatchdogStatus
+from holdfast.services.fabric.hardware.port_support import make_port_support
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.handover.disks import REMOVAL_START_S, may_have_failed
 from holdfast.shared.handover.plan import HandOverAction
-from holdfast.shared.handover.protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall
+from holdfast.shared.handover.protect_risks import (
+    DRIVERS_BY_KERNEL_CALL,
+    KernelCall,
+    Overrides,
+    describe_unmatched_overrides,
+)
 from holdfast.shared.handover.reading import Symptom
+from holdfast.shared.handover.slot_choice import (
+    KernelTraits,
+    SlotChoice,
+    SlotTraits,
+    choose_slot,
+    classify_content,
+    leave_slots_above,
+)
 from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.health_rules.cards import Card
 from holdfast.shared.pcie import Address, Function, Identity, Incarnation, Topology, check_incarnation
@@ -24,10 +39,10 @@ from holdfast.shared.protocol.fabric import (
     KernelActivity,
     KernelDelay,
     PortService,
-    PortSupport,
     Use,
     UseKind,
 )
+from holdfast.shared.recovery import DPC_TRIGGER_ENABLES
 from holdfast.shared.recovery.injection import AerError
 from holdfast.shared.runtime import timeouts
 
@@ -64,16 +79,37 @@ def _has_hotplug_slot(device: KernelPciDevice) -> bool:
 class SimulatedKernel:
     """One host's kernel. Its threads run in `context`, so they go on while a service is dead or frozen."""
 
-    def __init__(self, machine: Machine, context: contextvars.Context, *, has_new_uevents: bool = False) -> None:
-        """Boot the kernel. `has_new_uevents`: a recovery sends the uevents of Linux 6.18."""
+    def __init__(
+        self,
+        machine: Machine,
+        context: contextvars.Context,
+        *,
+        has_new_uevents: bool = False,
+        ignores_own_resets: bool = False,
+        overrides: Overrides = (),
+    ) -> None:
+        """Boot the kernel.
+
+        `has_new_uevents`: a recovery sends the uevents of Linux 6.18. `ignores_own_resets`: pciehp is that of 6.16.
+        """
+        self.traits = KernelTraits(ignores_own_resets, waits_for_dpc=True)
+        self.overrides = overrides
         self.devices = KernelDeviceList(machine, self._on_device_change, self._kernel_time, context)
         self.recovery = ErrorRecoveryModel(self.devices, has_new_uevents=has_new_uevents)
+        self._make_pciehp = partial(
+            PciehpModel,
+            devices=self.devices,
+            recovery=self.recovery,
+            spawn_thread=self.spawn_thread,
+            ignores_own_resets=ignores_own_resets,
+        )
         self.slots = {
-            address: PciehpModel(device, self.devices, self.recovery)
+            address: self._make_pciehp(device)
             for address, device in self.devices.by_address.items()
             if _has_hotplug_slot(device)
         }
         self.devices.has_pciehp = self.has_pciehp
+        self.recovery.hiding_reset = self._hiding_reset
         self.driver_core = DriverCoreModel(self.devices, self.slots)
         self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
         self.unbinds: dict[Address, asyncio.Task[bool]] = {}  # the last of that service, which it cannot interrupt
@@ -118,6 +154,9 @@ class SimulatedKernel:
         """Return whether pciehp is bound to a port."""
         return port in self.slots and self.slots[port].is_bound
 
+    def _hiding_reset(self, port: Address) -> AbstractAsyncContextManager[None]:
+        return self.slots[port].ignoring_link_changes() if self.has_pciehp(port) else nullcontext()
+
     def spawn_thread(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run work in the kernel."""
         task = asyncio.get_running_loop().create_task(work, context=self._context.copy())
@@ -138,7 +177,7 @@ class SimulatedKernel:
         if not self.devices.is_registered(device):
             self.slots.pop(device.address, None)
         elif _has_hotplug_slot(device):
-            self.slots[device.address] = slot = PciehpModel(device, self.devices, self.recovery)
+            self.slots[device.address] = slot = self._make_pciehp(device)
             slot.awaits_probe = True
             self.spawn_thread(slot.probe())
 
@@ -153,18 +192,21 @@ class SimulatedKernel:
         if port is None:
             return
         services = self._bound_services(address)
+        is_for_errors = False
         if PortService.DPC in services and devices.read_register(address, reg.DPC_STATUS) & reg.DpcStatus.INTERRUPT:
             devices.write_register(address, reg.DPC_STATUS, reg.DpcStatus.INTERRUPT)
             self.spawn_thread(self.recovery.handle_dpc(port))
+            is_for_errors = True
         if PortService.AER in services and (status := devices.read_register(address, reg.ROOT_ERROR_STATUS)):
             sources = devices.read_register(address, reg.ERROR_SOURCE)
             devices.write_register(address, reg.ROOT_ERROR_STATUS, status)
+            is_for_errors = True
             if status & reg.RootErrorStatus.UNCORRECTABLE_RECEIVED:
                 source = address.with_requester_id(sources >> _UNCORRECTABLE_SOURCE_SHIFT)
                 fatal = bool(status & reg.RootErrorStatus.FATAL_RECEIVED)
                 self.spawn_thread(self.recovery.handle_aer(port, source, fatal=fatal))
         if address in self.slots:
-            await self.slots[address].on_interrupt()
+            await self.slots[address].on_interrupt(is_shared=is_for_errors)
 
     async def _on_edr(self, address: Address) -> None:
         if (port := self.devices.by_address.get(address)) is not None:
@@ -379,14 +421,37 @@ class SimulatedKernel:
         """Return no slot: their names are not simulated."""
         return {}
 
-    async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:  # noqa: ARG002
-        """Return no obstacle: every simulated slot can be protected."""
-        return {}
+    async def choose_slots(self, slots: Collection[Address], topology: Topology) -> dict[Address, SlotChoice]:
+        """Decide for each slot whether mode protect takes it."""
+        return {slot: self.choose_slot(slot, topology) for slot in slots}
+
+    def choose_slot(self, slot: Address, topology: Topology) -> SlotChoice:
+        """Decide for one slot. No simulated slot has a risk."""
+        devices = self.devices
+        drivers = {device.address: device.driver for device in devices.devices_below(slot)}
+        path = topology.path_to_root(slot)
+        ports = (devices.machine.board.find_function(port) for port in path)
+        traits = SlotTraits(
+            path=path,
+            content=classify_content(slot, topology, drivers),
+            has_dpc=any(
+                port.get_register(reg.DPC_CONTROL) & DPC_TRIGGER_ENABLES for port in ports if port and port.caps.dpc
+            ),
+            declares_pins=topology.get(slot).can_disable_in_band_presence,
+        )
+        return choose_slot(traits, self.traits, self.overrides)
 
     async def get_mode_support(self, topology: Topology) -> HostSupport:
-        """Return that every port supports every mode, and that pciehp waits for DPC."""
-        ports = tuple(PortSupport(port=port.address) for port in topology if port.is_port)
-        return HostSupport(pciehp_waits_for_dpc=True, ports=ports)
+        """Return the choice for each slot. Every port supports the other modes, and pciehp waits for DPC."""
+        slots = [slot.address for slot in topology if slot.hotplug_capable]
+        choices = leave_slots_above(await self.choose_slots(slots, topology), topology)
+        return HostSupport(
+            ports=tuple(
+                make_port_support(port.address, choices.get(port.address)) for port in topology if port.is_port
+            ),
+            pciehp_waits_for_dpc=True,
+            unmatched_overrides=tuple(describe_unmatched_overrides(self.overrides, topology)),
+        )
 
     def resume_from_suspend(self) -> None:
         """Count a suspend, after which every card has its configuration back."""

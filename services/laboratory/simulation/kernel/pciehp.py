@@ -2,8 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
-from typing import Final
+from collections.abc import AsyncIterator, Callable, Coroutine
+from typing import Any, Final
 
 from holdfast.shared.pcie import SLOT_CHANGE_BITS
 from holdfast.shared.pcie import registers as reg
@@ -29,7 +29,19 @@ _BUTTON_AND_FAULT_ENABLES: Final = int(
 class PciehpModel:
     """The driver of one slot. It is bound when the kernel adds the port."""
 
-    def __init__(self, port: KernelPciDevice, devices: KernelDeviceList, recovery: ErrorRecoveryModel) -> None:
+    def __init__(
+        self,
+        port: KernelPciDevice,
+        devices: KernelDeviceList,
+        recovery: ErrorRecoveryModel,
+        spawn_thread: Callable[[Coroutine[Any, Any, None]], object],
+        *,
+        ignores_own_resets: bool,
+    ) -> None:
+        """`ignores_own_resets`: the driver is that of Linux 6.16, and otherwise that of 6.1."""
+        self._ignores_own_resets = ignores_own_resets
+        self._has_presence_event = False  # among the pending ones
+        self._was_woken_by_other_service = False  # since the start of the last bus reset
         self.port = port
         self.is_bound = True
         self.was_unbound = False  # at any time; until then, whatever it does is what Linux alone does
@@ -39,6 +51,7 @@ class PciehpModel:
         self._address = port.address
         self._devices = devices
         self._recovery = recovery
+        self._spawn_thread = spawn_thread
         self._has_pending_event = False
         self._has_cut_power = False  # on its own account, and has not switched it on since
         self._is_enabled = bool(devices.devices_below(port.address))  # ON_STATE
@@ -103,23 +116,30 @@ class PciehpModel:
         """Hide a bus reset from the driver, if it is bound (pciehp_reset_slot)."""
         await self.wait_until_idle()
         self.is_busy = was_bound = self.is_bound
+        self._was_woken_by_other_service = False
         try:
             yield
         finally:
             if was_bound:
                 self._devices.write_register(self._address, reg.SLOT_STATUS, _SLOT_CHANGE_BITS)
-                self.is_busy = self._has_pending_event = False
+                # Before 6.16 the driver only disables its own interrupt, and still collects events at any other.
+                has_collected = self._was_woken_by_other_service and not self._ignores_own_resets
+                self.is_busy = self._has_pending_event = self._has_presence_event = False
+                if has_collected:
+                    self._spawn_thread(self._run_thread(may_be_dpc=False))
 
-    async def on_interrupt(self) -> None:
-        """Clear the latched events and handle them (pciehp_isr)."""
+    async def on_interrupt(self, *, is_shared: bool = False) -> None:
+        """Clear the latched events and handle them (pciehp_isr). `is_shared`: AER or DPC has raised the interrupt."""
         if self.awaits_probe or not self.is_bound:
             return
+        self._was_woken_by_other_service |= is_shared and self._has_pending_event
         latched = self._devices.read_register(self._address, reg.SLOT_STATUS) & (
             _SLOT_CHANGE_BITS | reg.SlotStatus.COMMAND_COMPLETED
         )
         if latched:
             self._devices.write_register(self._address, reg.SLOT_STATUS, latched)
         if latched & _SLOT_CHANGE_BITS:
+            self._has_presence_event |= bool(latched & reg.SlotStatus.PRESENCE_CHANGED)
             await self._run_thread()
 
     async def _run_thread(self, *, may_be_dpc: bool = True) -> None:
@@ -130,8 +150,9 @@ class PciehpModel:
         while self._has_pending_event and self._devices.is_registered(self.port):
             self._has_pending_event = False
             if not (may_be_dpc and await self._was_caused_by_dpc()):
+                self._has_presence_event = False
                 await self._handle_presence_or_link_change()
-        self.is_busy = False
+        self.is_busy = self._has_presence_event = False
 
     async def _was_caused_by_dpc(self) -> bool:
         devices = self._devices
@@ -146,11 +167,27 @@ class PciehpModel:
         recovery.dpc_recovered.discard(port)
         if not (recovered and devices.is_link_active(port)):
             return False
+        if self._has_presence_event and not self._ignores_presence_changes:
+            return False
+        if self._ignores_own_resets and self._is_card_replaced():
+            return False
         self._has_pending_event = False
         self._log("Link Down/Up ignored (recovered by DPC)")
         for device in devices.devices_below(port):
             device.link_change_ignored_by_pciehp = True
         return True
+
+    @property
+    def _ignores_presence_changes(self) -> bool:
+        """Whether a change of presence during DPC may be the link's own (pciehp_ist, since 6.16)."""
+        slot = self.port.function.spec.slot
+        return self._ignores_own_resets and not (slot is not None and slot.out_of_band_presence)
+
+    def _is_card_replaced(self) -> bool:
+        """Compare function 0 with the kernel's device (pciehp_device_replaced)."""
+        device = self._devices.devices_below(self._address)[0]
+        card = self._devices.machine.board.find_function(device.address)
+        return card is None or card.spec.serial_number != device.function.spec.serial_number
 
     async def _handle_presence_or_link_change(self) -> None:
         """Remove the devices, and enumerate again if a card is present (pciehp_handle_presence_or_link_change)."""

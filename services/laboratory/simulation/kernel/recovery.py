@@ -2,6 +2,8 @@
 
 import asyncio
 from collections import Counter, defaultdict
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final, NamedTuple
 
 from holdfast.shared.pcie import Address
@@ -36,6 +38,8 @@ class ErrorRecoveryModel:
         self.dpc_recovered: set[Address] = set()  # PCI_DPC_RECOVERED, which pciehp tests and clears
         self.failed_at_by_port: dict[Address, float] = {}
         self.reset_count = 0
+        # Keeps a bus reset from the pciehp of a port (pci_bus_error_reset).
+        self.hiding_reset: Callable[[Address], AbstractAsyncContextManager[None]] = lambda _: nullcontext()
         self._devices = devices
         self._has_new_uevents = has_new_uevents
         self._thread_locks: defaultdict[tuple[str, Address | None], asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -166,15 +170,16 @@ class ErrorRecoveryModel:
         self.reset_count += 1
         for device in devices.devices_below(port):  # it may have been added since the recovery began
             device.was_recovered = True
-        if contained:
-            devices.write_register(port, reg.DPC_STATUS, reg.DpcStatus.TRIGGER)
-            bridge.released_at = min(bridge.released_at, asyncio.get_running_loop().time())
-        else:
-            await devices.reset_secondary_bus(port)
-        below = devices.devices_below(port)
-        came_back = not below or (
-            await devices.wait_for_link(port) and await devices.wait_device_ready(below[0].address)
-        )
+        async with nullcontext() if contained else self.hiding_reset(port):
+            if contained:
+                devices.write_register(port, reg.DPC_STATUS, reg.DpcStatus.TRIGGER)
+                bridge.released_at = min(bridge.released_at, asyncio.get_running_loop().time())
+            else:
+                await devices.reset_secondary_bus(port)
+            below = devices.devices_below(port)
+            came_back = not below or (
+                await devices.wait_for_link(port) and await devices.wait_device_ready(below[0].address)
+            )
         if contained:
             self.in_dpc.discard(port)
             (self.dpc_recovered.add if came_back else self.dpc_recovered.discard)(port)

@@ -95,7 +95,7 @@ def test_claim_agrees_with_mode_protect_on_the_kernel_model(replayer: Replayer, 
 
     async def keeps_card(loop: SimulatedLoop) -> bool:
         host = SimulatedStack(loop, plan.topology).simulated_host
-        kernel = host.enable_kernel_model(Mode.PROTECT)
+        kernel = host.enable_kernel_model(Mode.PROTECT, protects_drives=True)
         await host.start()
         await asyncio.sleep(10.0)
         (card,) = plan.ports_by_endpoint

@@ -1,0 +1,192 @@
+"""Who has a slot in mode protect, what that gains against Linux alone, and what a slot that stays with pciehp keeps.
+
+Mode guard leaves every slot to pciehp, so it stands for Linux alone.
+"""
+
+import asyncio
+
+import pytest
+
+from holdfast.shared.handover.slot_choice import SLOT_CHOICE_TABLE
+from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import registers as r
+from holdfast.shared.protocol.fabric import Mode
+from tests.simulated import simulated
+from tests.simulation.holds.host import start_host
+from tests.simulation.holds.shapes import Shape
+from tests.topologies import card, function, port
+
+pytestmark = simulated()
+PORT, CARD = "0000:00:01.0", "0000:01:00.0"
+DRIVE, NIC, GPU = ({"class": code} for code in (0x010802, 0x020000, 0x030200))
+NEW_KERNEL = {"ignores_own_resets": True}
+IN_BAND, PINS = {"number": 1}, {"number": 1, "out_of_band_presence": True}
+SLOW_DRIVER = {"name": "slow", "delay_s": {"error_detected": 6.0}}
+
+
+def host_with(kind, mode=Mode.PROTECT, *, dpc=True, slot=IN_BAND, driver=None, **options):
+    driver = driver or {"name": "nvme" if kind is DRIVE else "vendor"}
+    topology = port(1, dpc=dpc, slot=slot) + function(
+        CARD, "endpoint", bars=[0x4000], driver=driver, serial="00-11-22-33-44-55-66-77", **kind
+    )
+    return start_host(Shape(topology, PORT, CARD), mode, **options)
+
+
+def is_protected(host, slot=PORT):
+    return not host.kernel.has_pciehp(Address.parse(slot))
+
+
+def set_dpc(host, *, enabled):
+    host.devices.modify_register(Address.parse(PORT), r.DPC_CONTROL, 3, int(enabled))
+
+
+async def test_every_slot_has_exactly_one_row():
+    assert {len(SLOT_CHOICE_TABLE.matching_rows(item)) for item in SLOT_CHOICE_TABLE.all_inputs()} == {1}
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "why"),
+    [
+        (DRIVE, {}, "it holds a drive"),
+        (DRIVE, {"HOLDFAST_OVERRIDE": f"{PORT}=drive"}, ""),
+        (NIC, {}, ""),
+        (NIC, NEW_KERNEL, ""),
+        (NIC, {"dpc": False}, ""),
+        (NIC, {"dpc": False, **NEW_KERNEL}, "nothing can be gained"),
+        (GPU, {"dpc": False, **NEW_KERNEL}, ""),
+    ],
+)
+async def test_doctor_says_who_has_the_slot_and_raises_no_alarm(kind, options, why):
+    async with host_with(kind, **options) as host:
+        await asyncio.sleep(70)
+        code, output = await host.run("doctor")
+        assert (is_protected(host), code) == (not why, 0)
+        assert f"port {PORT} ok {'stays with the kernel' if why else 'protected'}" in output
+        assert why in output
+        assert output.endswith("health ok healthy")
+
+
+async def test_an_override_that_names_no_port_is_reported():
+    async with host_with(DRIVE, HOLDFAST_OVERRIDE=f"{CARD}=drive,0000:77:00.0=ats") as host:
+        _, output = await host.run("doctor")
+        assert f"{CARD} is no port of this host; its port is {PORT}" in output
+        assert "0000:77:00.0 is no port of this host" in output
+        assert not is_protected(host)
+
+
+@pytest.mark.parametrize(("override", "protected"), [("", {4}), (f"{PORT}=drive", {1, 3, 4}), ("all=drive", {1, 3, 4})])
+async def test_an_override_applies_below_its_port(override, protected):
+    slots = {1: PORT, 3: "0000:02:00.0", 4: "0000:02:01.0"}
+    topology = (
+        port(1, last=4, dpc=True, slot=IN_BAND)
+        + function(CARD, "upstream_port", bus=[2, 4])
+        + "".join(function(slots[n], "downstream_port", bus=[n, n], slot={"number": n}) for n in (3, 4))
+        + card(3)
+        + card(4, "ice", **NIC)
+    )
+    async with start_host(Shape(topology, PORT, CARD), Mode.PROTECT, HOLDFAST_OVERRIDE=override) as host:
+        assert {number for number, slot in slots.items() if is_protected(host, slot)} == protected
+
+
+# --- The gain of each row ---
+
+
+async def contain(host):
+    host.inject("dpc", PORT, reason="uncorrectable")
+
+
+async def report_two_errors(host):
+    """The second interrupt arrives during the bus reset for the first error."""
+    host.inject("error", CARD, names=["MalfTLP"])
+    while host.devices.is_link_active(Address.parse(PORT)):  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+    await asyncio.sleep(0.001)
+    host.inject("error", PORT, names=["RxErr"])
+
+
+async def reset_as_a_driver(host):
+    await host.devices.reset_secondary_bus(Address.parse(PORT))
+    await asyncio.sleep(2)
+    if not (device := host.originals[Address.parse(CARD)]).removing:
+        host.devices.restore_config_space(device.address)
+        device.set_up()
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "event"),
+    [
+        pytest.param(DRIVE, {"protects_drives": True}, contain, id="C11 without pins, before 6.16"),
+        pytest.param(
+            DRIVE, {"protects_drives": True, "slot": PINS, "driver": SLOW_DRIVER, **NEW_KERNEL}, contain, id="C11"
+        ),
+        pytest.param(NIC, {"driver": SLOW_DRIVER, **NEW_KERNEL}, contain, id="C12"),
+        pytest.param(NIC, {"dpc": False}, report_two_errors, id="C13"),
+        pytest.param(GPU, {"dpc": False, **NEW_KERNEL}, reset_as_a_driver, id="C14"),
+    ],
+)
+async def test_a_protected_slot_keeps_a_card_that_linux_alone_removes(kind, options, event):
+    removed = {}
+    for mode in (Mode.GUARD, Mode.PROTECT):
+        async with host_with(kind, mode, **options) as host:
+            await event(host)
+            await asyncio.sleep(20)
+            removed[mode] = host.list_readded()
+    assert removed == {Mode.GUARD: {CARD}, Mode.PROTECT: set()}
+
+
+@pytest.mark.parametrize(("kind", "dpc", "event"), [(NIC, False, report_two_errors), (DRIVE, True, contain)])
+async def test_a_new_kernel_keeps_the_card_of_a_slot_that_stays_with_pciehp(kind, dpc, event):
+    async with host_with(kind, dpc=dpc, **NEW_KERNEL) as host:
+        await event(host)
+        await asyncio.sleep(20)
+        assert (is_protected(host), host.list_readded()) == (False, set())
+        assert "device kept" in (await host.run("history")).output
+
+
+# --- A drive that is swapped during a containment ---
+
+
+async def swap_during_containment(host):
+    """Return for how long the old driver ran on the other drive before its removal began."""
+    old = host.device(CARD)
+    await contain(host)
+    await asyncio.sleep(0.5)
+    host.inject("swap", PORT, card={"0": {"serial": "00-11-22-33-44-55-66-78"}})
+    samples = 0
+    for _ in range(1500):
+        await asyncio.sleep(0.01)
+        samples += not (old.removing or old.is_stopped)
+    return samples / 100
+
+
+SWAPPED_DRIVE = {"name": "nvme", "delay_s": {"error_detected": 3.0, "slot_reset": 0.04}}
+
+
+@pytest.mark.parametrize("kernel", [{}, NEW_KERNEL], ids=["6.1", "6.16"])
+@pytest.mark.parametrize("mode", [Mode.GUARD, Mode.PROTECT])
+async def test_by_default_a_swapped_drive_gets_no_write(mode, kernel):
+    async with host_with(DRIVE, mode, driver=SWAPPED_DRIVE, **kernel) as host:
+        assert await swap_during_containment(host) == 0
+
+
+# --- A slot changes hands ---
+
+
+async def test_a_slot_changes_hands_only_when_it_is_idle():
+    async with host_with(NIC, driver={"name": "slow", "delay_s": {"error_detected": 45.0}}, **NEW_KERNEL) as host:
+
+        async def tool():  # the hold has disabled DPC
+            await asyncio.sleep(45)
+            assert (await host.connect().topology()).control(Address.parse(PORT)).is_protected
+
+        assert (await host.hold([CARD, "--drivers", "keep"], tool)).exit_code == 0
+        await contain(host)
+        await asyncio.sleep(1)
+        set_dpc(host, enabled=False)
+        await asyncio.sleep(40)
+        assert (await host.connect().topology()).control(Address.parse(PORT)).is_protected
+        await asyncio.sleep(15)
+        assert not is_protected(host)
+        set_dpc(host, enabled=True)
+        await asyncio.sleep(35)
+        assert (is_protected(host), host.list_readded()) == (True, set())

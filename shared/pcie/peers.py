@@ -3,30 +3,43 @@
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from . import Address, Function, Identity
+from . import Address, Function, Identity, Topology
 
 PEERS_OVERRIDE: Final = "peers"
 NVIDIA_VENDOR: Final = 0x10DE
 _AMD_VENDOR: Final = 0x1002
 _INSTINCT_CLASSES: Final = frozenset({0x0380, 0x1200})  # GPUs without an output
-# GPUs that exist only on boards with NVLink. A board with four has no NVSwitch, and since B200 that is no PCI function.
-_NVLINK_MODULES: Final = frozenset({
-    0x15F9, 0x1DB1, 0x1DB5, 0x1DB8,  # P100, V100
-    0x20B0, 0x20B2, 0x20B3, 0x20BD, 0x20F3,  # A100, A800
-    0x2324, 0x2329, 0x232C, 0x2330, 0x2335, 0x2339,  # H800, H20, H100, H200
-    0x2901, 0x2941, 0x3182, 0x31C2,  # B200, GB200, B300, GB300
+_3D_CONTROLLER_CLASS: Final = 0x0302  # NVIDIA's GPUs without an output
+_IDS_PER_CHIP: Final = 0x80  # NVIDIA gives each chip an aligned block of device IDs
+# The chips for data centres, by their first ID. Nearly every board with one has NVLink, so a new board counts too. A
+# board with four has no NVSwitch, and since B200 that is no PCI function.
+_NVLINK_CHIPS: Final = frozenset({
+    0x1D80, 0x2080,  # GV100, GA100
+    0x2300,  # GH100, also as GH200
+    0x2900, 0x2980, 0x3180,  # GB100, GB102, GB110
 })  # fmt: skip
-# Add-in cards with a connector for an NVLink bridge. Nothing shows whether a bridge is fitted.
-_NVLINK_CARDS: Final = frozenset({
-    0x15F0, 0x1DBA,  # Quadro GP100, GV100
-    0x1E02, 0x1E04, 0x1E07, 0x1E81, 0x1E82, 0x1E84, 0x1E87,  # TITAN RTX, GeForce RTX 2070 SUPER to 2080 Ti
-    0x1E30, 0x1E78, 0x1EB0,  # Quadro RTX 5000 to 8000
+_BOARDS_WITHOUT_NVLINK: Final = frozenset({
+    0x1D81, 0x1DB3, 0x1DB4, 0x1DB6, 0x1DF6,  # TITAN V, V100 and V100S for PCIe
+    0x2082, 0x20C2,  # CMP 170HX
+})  # fmt: skip
+_FIRST_UNKNOWN_CHIP: Final = 0x3000  # from here on, every GPU without an output counts
+# The boards of other chips that have NVLink, or a connector for its bridge. Nothing shows whether a bridge is fitted.
+_NVLINK_BOARDS: Final = frozenset({
+    0x15F0, 0x15F9,  # Quadro GP100, P100 SXM2
+    0x1E02, 0x1E03, 0x1E04, 0x1E07,  # TITAN RTX, GeForce RTX 2080 Ti
+    0x1E81, 0x1E82, 0x1E84, 0x1E87, 0x1EC2, 0x1EC7,  # GeForce RTX 2070 SUPER to 2080 SUPER
+    0x1E30, 0x1E36, 0x1E78, 0x1EB0,  # Quadro RTX 5000 to 8000
     0x2203, 0x2204, 0x2230, 0x2231, 0x2232, 0x2233, 0x2235,  # GeForce RTX 3090, RTX A4500 to A6000, A40
-    0x20B5, 0x20B7, 0x20F1, 0x20F5, 0x20F6,  # A30, A100, A800
-    0x2321, 0x2322, 0x2331, 0x233A, 0x233B,  # H100, H800, H200
 })  # fmt: skip
-# Serial numbers that unrelated cards share: unset, and the defaults of Xilinx's PCIe core and of PLX's switches.
-_PLACEHOLDER_SERIALS: Final = frozenset({None, 0, (1 << 64) - 1, 0x0000_0001_0100_0A35, 0xCA87_0010_B5DF_0E00})
+# Serial numbers that unrelated cards share, even where `may_be_one_card` holds.
+_PLACEHOLDER_SERIALS: Final = frozenset({
+    None, 0, (1 << 64) - 1,
+    0x0000_0001_0100_0A35, 0xCA87_0010_B5DF_0E00,  # Xilinx's PCIe core, PLX's switches
+    0x0100_0000_684C_E000, 0x00A0_C9FF_FF00_0000,  # NICs of Realtek and Intel
+})  # fmt: skip
+_ACCELERATOR_BASE_CLASS: Final = 0x12
+# Their cards can take two slots, or two halves of one that each have a number: Xilinx, Altera and Mellanox.
+_TWO_SLOT_VENDORS: Final = frozenset({0x10EE, 0x1172, 0x15B3})
 
 
 class PeerLink(NamedTuple):
@@ -45,19 +58,36 @@ class PeerLink(NamedTuple):
 def find_peer_link(identity: Identity, others: Iterable[Function]) -> PeerLink | None:
     """Return the link between a device and any of `others`, if there may be one."""
     others = [item for item in others if item.identity.vendor == identity.vendor and item.physical_function is None]
-    twins = tuple(item.address for item in others if item.identity.device == identity.device)
-    if identity.vendor == NVIDIA_VENDOR and _may_have_nvlink(identity):
-        linked = [item for item in others if _may_have_nvlink(item.identity)]
+    if identity.vendor == NVIDIA_VENDOR and _is_gpu_or_nvswitch(identity):
+        linked = [item for item in others if _is_gpu_or_nvswitch(item.identity)]
         has_switch = any(identity.is_nvswitch or item.identity.is_nvswitch for item in linked)
-        if has_switch or (twins and identity.device in _NVLINK_MODULES | _NVLINK_CARDS):
+        if has_switch or any(_may_share_nvlink(identity, item.identity) for item in linked):
             return PeerLink("NVLink", ("nvidia-smi", "--gpu-reset"), tuple(item.address for item in linked))
+    twins = tuple(item.address for item in others if item.identity.device == identity.device)
     if identity.vendor == _AMD_VENDOR and identity.class_code >> 8 in _INSTINCT_CLASSES and twins:
         return PeerLink("XGMI", ("amd-smi", "reset", "--gpureset", "--gpu", "all"), twins)
     return None
 
 
-def _may_have_nvlink(identity: Identity) -> bool:
+def _is_gpu_or_nvswitch(identity: Identity) -> bool:
     return identity.is_display or identity.is_nvswitch
+
+
+def _may_share_nvlink(gpu: Identity, other: Identity) -> bool:
+    """Return whether two of NVIDIA's GPUs can be linked directly. Their boards may differ, as in their memory."""
+    return _find_chip(gpu) == _find_chip(other) and _may_have_nvlink(gpu) and _may_have_nvlink(other)
+
+
+def _find_chip(gpu: Identity) -> int:
+    return gpu.device - gpu.device % _IDS_PER_CHIP
+
+
+def _may_have_nvlink(gpu: Identity) -> bool:
+    if _find_chip(gpu) in _NVLINK_CHIPS:
+        return gpu.device not in _BOARDS_WITHOUT_NVLINK
+    if gpu.device >= _FIRST_UNKNOWN_CHIP:
+        return gpu.class_code >> 8 == _3D_CONTROLLER_CLASS
+    return gpu.device in _NVLINK_BOARDS
 
 
 def find_other_half(identity: Identity, others: Iterable[Function]) -> Address | None:
@@ -72,3 +102,21 @@ def find_other_half(identity: Identity, others: Iterable[Function]) -> Address |
     if len({(item.address.domain, item.address.bus) for item in sharing}) > 1:
         return None
     return next((item.address for item in sharing if item.identity == identity), None)
+
+
+def may_be_one_card(function: Function, other: Address, topology: Topology) -> bool:
+    """Return whether anything but their serial number suggests that two functions of one model are on one card.
+
+    No list of placeholders is complete. In slots with different numbers they are two cards, unless cards of their kind
+    can take two slots (test_two_cards_with_one_serial_number_are_one_only_with_further_evidence).
+    """
+    identity = function.identity
+    if identity.class_code >> 16 == _ACCELERATOR_BASE_CLASS or identity.vendor in _TWO_SLOT_VENDORS:
+        return True
+    own, others = (_list_slot_numbers(address, topology) for address in (function.address, other))
+    return own <= others or others <= own
+
+
+def _list_slot_numbers(function: Address, topology: Topology) -> set[int]:
+    """Return the numbers of all slots above a function. A port that has no slot, or does not number it, has 0."""
+    return {port.slot_number for port in map(topology.find, topology.path_to_root(function)) if port} - {0}

@@ -1,5 +1,6 @@
 """The resets that Linux forbids because a device does not survive them (drivers/pci/quirks.c of Linux 6.12.124).
 
+The bans of FLR are those of Linux 7.3.
 Sysfs shows the ban of a bus reset only for an endpoint that is alone on its bus, and the others only since Linux 5.15.
 """
 
@@ -19,7 +20,7 @@ _NO_BUS_RESET: Final[_DevicesByVendor] = {  # quirk_no_bus_reset, quirk_nvidia_n
     0x1B21: {0x1164},  # ASMedia
 }
 _NO_FLR: Final[_DevicesByVendor] = {  # quirk_no_flr
-    0x1022: {0x1487, 0x148C, 0x149C, 0x7901},  # AMD
+    0x1022: {0x1487, 0x148C, 0x149C, 0x1502, 0x17F0, 0x7901},  # AMD
     0x14C3: {0x0616, 0x7925},  # MediaTek
     0x8086: {0x1502, 0x1503},  # Intel 82579
     0xD063: {0x1000},  # SolidRun SNET; the kernel exempts its later revisions

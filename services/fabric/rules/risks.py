@@ -9,7 +9,7 @@ from holdfast.services.fabric.ledger.effects import QueryDeviceUses, QueryVfioFu
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.pcie.peers import NVIDIA_VENDOR, find_other_half, find_peer_link
+from holdfast.shared.pcie.peers import NVIDIA_VENDOR, find_other_half, find_peer_link, may_be_one_card
 from holdfast.shared.protocol.fabric import (
     DRIVERS_WITH_RESET_CALLBACKS,
     Intent,
@@ -162,7 +162,8 @@ def _list_other_halves(topology: Topology, port: Address, intent: Intent) -> Ite
             why = (
                 f"{half} has the same serial number as the card below {port}, so it may also lose power with that slot"
             )
-            yield Risk(RiskKind.OTHER_HALF, why, intent.cuts_power, advice=f"Make sure that nothing uses {half}")
+            applies = intent.cuts_power and may_be_one_card(function, half, topology)
+            yield Risk(RiskKind.OTHER_HALF, why, applies, advice=f"Make sure that nothing uses {half}")
 
 
 # --- The card and its port ---

@@ -269,8 +269,14 @@ def test_a_bus_reset_that_linux_forbids_is_made_only_on_request(banned: Address)
 
 @pytest.mark.parametrize(
     ("vendor", "device", "class_code", "left"),
-    [(0x1022, 0x149C, 0x0C0330, {PM}), (0x1002, 0x73BF, 0x030000, {FLR, AF_FLR}), (0x1002, 0xAB28, 0x040300, None)],
-    ids=["no flr", "no pm reset", "no ban"],
+    [
+        (0x1022, 0x149C, 0x0C0330, {PM}),
+        (0x1022, 0x1502, 0x118000, {PM}),
+        (0x1022, 0x17F0, 0x118000, {PM}),
+        (0x1002, 0x73BF, 0x030000, {FLR, AF_FLR}),
+        (0x1002, 0xAB28, 0x040300, None),
+    ],
+    ids=["no flr", "NPU", "later NPU", "no pm reset", "no ban"],
 )
 def test_function_resets_that_linux_forbids_are_left_out(vendor, device, class_code, left) -> None:
     identity = msgspec.structs.replace(IDENTITY, vendor=vendor, device=device, class_code=class_code)

@@ -178,6 +178,8 @@ def parse_capabilities(image: bytes) -> Capabilities:
         (reg.ExtendedCapabilityId, walk_extended_capabilities(image)),
     ):
         names = {int(capability): capability.name.lower() for capability in ids}
+        if ids is reg.ExtendedCapabilityId:
+            names[reg.VIRTUAL_CHANNEL_BESIDE_MFVC] = names[reg.ExtendedCapabilityId.VIRTUAL_CHANNEL]
         for identifier, offset in entries:
             if identifier in names:
                 offsets.setdefault(names[identifier], offset)
@@ -274,6 +276,7 @@ def implemented_registers(function: Function, image: bytes) -> Iterator[reg.Regi
             for registers in _RESIZABLE_BAR_CONTROLS
         ),
         reg.VC_RESOURCE_CONTROL[: 1 + (values[reg.PORT_VC_CAPABILITY_1] & reg.VIRTUAL_CHANNELS)],
+        reg.MFVC_RESOURCE_CONTROL[: 1 + (values[reg.MFVC_PORT_CAPABILITY_1] & reg.VIRTUAL_CHANNELS)],
         reg.TPH_TAGS_TABLE[: _steering_tag_dwords(values[reg.TPH_CAPABILITIES])],
     )
     absent = {

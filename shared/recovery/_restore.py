@@ -59,14 +59,14 @@ _MASK_REGISTERS: Final = (reg.SLOT_CONTROL, reg.UNCORRECTABLE_MASK, reg.DPC_CONT
 _CAPABILITY_ID_BYTES: Final = 1
 _EXTENDED_ID_BYTES: Final = 2
 _CAPABILITY_IDS: Final = {
-    capability.name.lower(): int(capability) for capability in (*reg.CapabilityId, *reg.ExtendedCapabilityId)
-}
+    capability.name.lower(): {int(capability)} for capability in (*reg.CapabilityId, *reg.ExtendedCapabilityId)
+} | {"virtual_channel": {int(reg.ExtendedCapabilityId.VIRTUAL_CHANNEL), reg.VIRTUAL_CHANNEL_BESIDE_MFVC}}
 # The capability registers that a snapshot may contain.
 _CAPABILITY_REGISTERS: Final = (
     *reg.RESIZABLE_BAR_CONTROL, *reg.VF_RESIZABLE_BAR_CONTROL, *reg.VC_RESOURCE_CONTROL, *reg.TPH_TAGS_TABLE,
     *reg.POWER_MANAGEMENT_REGISTERS, reg.MSI_MASK, reg.MSI_MASK_32, *reg.MSI_REGISTERS, reg.MSI_DATA_32,
     *reg.EXPRESS_REGISTERS, *reg.AER_ROOT_REGISTERS, *reg.DPC_ROOT_REGISTERS, reg.PCI_X_COMMAND,
-    *reg.FIXED_LAYOUT_CAPABILITIES,
+    *reg.FIXED_LAYOUT_CAPABILITIES, *reg.MFVC_RESOURCE_CONTROL,
 )  # fmt: skip
 
 # For each register: its field in SavedReporting, and the error reporting bits that are cleared.
@@ -189,7 +189,7 @@ async def drop_moved_capabilities(target: RestoreTarget) -> RestoreTarget:
     moved = {
         base
         for (base, expected), actual in zip(ids.items(), values, strict=True)
-        if not is_answered(actual) or actual != expected
+        if not is_answered(actual) or actual not in expected
     }
 
     def is_valid(register: SavedRegister) -> bool:

@@ -174,22 +174,21 @@ def _list_virtual_channel_risks(
 ) -> Iterator[Risk]:
     advice = "Use --method kernel" if state.topology.has_kernel else ""
     for function in state.topology.descendants(port) or (state.topology.get(port),):
-        if _may_use_virtual_channels(state, function):
+        uses_channels = _uses_virtual_channels(state, function)
+        if uses_channels or function.capabilities.multi_function_vc:  # up to 0.11.0, that alone needed the override
             why = f"{function.address} may use several virtual channels, whose arbitration Holdfast cannot restore"
-            applies = function.address in affected and function.address != intent.kernel_reset
+            applies = uses_channels and function.address in affected and function.address != intent.kernel_reset
             yield Risk(RiskKind.VIRTUAL_CHANNELS, why, applies, advice=advice)
 
 
-def _may_use_virtual_channels(state: FabricState, function: Function) -> bool:
-    """Return whether a second channel is enabled. No snapshot has the channels inside a multi-function device."""
-    if function.capabilities.multi_function_vc:
-        return True
+def _uses_virtual_channels(state: FabricState, function: Function) -> bool:
+    """Return whether a second channel is enabled, on the link or inside a multi-function device."""
     snapshot = state.snapshot_of(function.address)
-    base = function.capabilities.virtual_channel
-    if snapshot is None or not base:
-        return False
-    controls = (snapshot.saved_value_of(register, base) or 0 for register in reg.VC_RESOURCE_CONTROL[1:])
-    return any(control & reg.VC_ENABLE for control in controls)
+    controls = filter(function.has_register, (*reg.VC_RESOURCE_CONTROL[1:], *reg.MFVC_RESOURCE_CONTROL[1:]))
+    return snapshot is not None and any(
+        (snapshot.saved_value_of(control, function.capabilities.base_offset(control) or 0) or 0) & reg.VC_ENABLE
+        for control in controls
+    )
 
 
 async def _find_driver_reset_risks(state: FabricState, request: Open, port: Address) -> list[Risk]:

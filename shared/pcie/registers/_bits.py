@@ -33,6 +33,10 @@ class CapabilityId(IntEnum):
     ADVANCED_FEATURES = 0x13
 
 
+# The Virtual Channel capability has this id in a device that also has the multi-function one (§7.9.1.1).
+VIRTUAL_CHANNEL_BESIDE_MFVC: Final = 0x0009
+
+
 class ExtendedCapabilityId(IntEnum):
     """Extended capability ids (PCI Code and ID Assignment r1.11 §3)."""
 

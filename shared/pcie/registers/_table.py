@@ -1,6 +1,6 @@
 """The register table: the location of each register and the access type of its bits."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 CONFIG_SPACE_SIZE: Final = 4096  # §7.2
@@ -296,6 +296,11 @@ VC_RESOURCE_CONTROL: Final = tuple(
     )
     for n in range(8)
 )
+# The Multi-Function Virtual Channel capability has the same layout.
+MFVC_PORT_CAPABILITY_1, MFVC_PORT_CONTROL, *MFVC_RESOURCE_CONTROL = (
+    replace(register, name=f"MFVC {register.name}", section="7.9.2", capability="multi_function_vc")
+    for register in (PORT_VC_CAPABILITY_1, PORT_VC_CONTROL, *VC_RESOURCE_CONTROL)
+)
 
 ATS_CONTROL: Final = Register("ATS Control", 0x06, 2, "10.5.1.3", "ats", rw=0x801F, phase=_PHASE_DEPENDENTS)
 # The Reset bit triggers an action and reads as zero.
@@ -336,5 +341,6 @@ DEVICE_CONTROL_3: Final = Register("Device Control 3", 0x08, 4, "7.7.9.3", "devi
 FIXED_LAYOUT_CAPABILITIES: Final = (
     MSI_X_CONTROL, ACS_CONTROL, *ARI_REGISTERS, *LTR_REGISTERS, *SRIOV_REGISTERS, ATS_CONTROL, PRI_CONTROL,
     PRI_ALLOCATION, PASID_CONTROL, TPH_CONTROL, L1_ENABLES, L1_COMMON_MODE, L1_THRESHOLD, L1_POWER_ON, PTM_CONTROL,
-    DEVICE_CONTROL_3, PORT_VC_CAPABILITY_1, PORT_VC_CONTROL, MULTICAST_CONTROL, *MULTICAST_GROUPS,
+    DEVICE_CONTROL_3, PORT_VC_CAPABILITY_1, PORT_VC_CONTROL, MFVC_PORT_CAPABILITY_1, MFVC_PORT_CONTROL,
+    MULTICAST_CONTROL, *MULTICAST_GROUPS,
 )  # fmt: skip

@@ -71,14 +71,24 @@ async def test_a_dry_run_gets_the_answer_of_the_real_run(tmp_path, operation, ki
 
 
 @pytest.mark.parametrize(
+    "capability",
+    [
+        reg.ExtendedCapabilityId.VIRTUAL_CHANNEL,
+        reg.ExtendedCapabilityId.MULTI_FUNCTION_VC,
+        reg.VIRTUAL_CHANNEL_BESIDE_MFVC,
+    ],
+)
+@pytest.mark.parametrize(
     ("is_enabled", "overrides", "is_granted"),
     [(False, (), True), (True, (), False), (True, ("virtual-channels",), True)],
 )
-async def test_a_second_virtual_channel_refuses_a_reset_by_holdfast(tmp_path, is_enabled, overrides, is_granted):
+async def test_a_second_virtual_channel_refuses_a_reset_by_holdfast(
+    tmp_path, capability, is_enabled, overrides, is_granted
+):
     rig = FabricRig(tmp_path / "ledger")
     base = 0x400
     rig.hardware.set(CARD, DSN, reg.ExtendedCapabilityId.SERIAL_NUMBER | 1 << 16 | base << 20, 4)
-    rig.hardware.set(CARD, base, reg.ExtendedCapabilityId.VIRTUAL_CHANNEL | 1 << 16, 4)
+    rig.hardware.set(CARD, base, capability | 1 << 16, 4)
     rig.hardware.set(CARD, base + reg.PORT_VC_CAPABILITY_1.offset, 1, 4)
     rig.hardware.set(CARD, base + reg.VC_RESOURCE_CONTROL[1].offset, reg.VC_ENABLE * is_enabled, 4)
     await rig.start()

@@ -22,7 +22,7 @@ def may_use_card(pid: int, ports: Collection[str]) -> bool:
     A process that cannot be inspected counts, and so does a node that sysfs ties to no card, such as /dev/nvidia0.
     """
     try:
-        return any(_may_lead_to_card(name, file, ports) for name, file in _list_files(PROC / str(pid)))
+        return any(may_lead_to_card(name, file, ports) for name, file in _list_files(PROC / str(pid)))
     except PermissionError:
         return True
     except OSError:  # it has exited
@@ -41,7 +41,8 @@ def _list_files(process: Path) -> Iterator[tuple[str, Path]]:
         yield name, process / "root" / name.lstrip("/")
 
 
-def _may_lead_to_card(name: str, file: Path, ports: Collection[str]) -> bool:
+def may_lead_to_card(name: str, file: Path, ports: Collection[str]) -> bool:
+    """Return whether a file may belong to a device below one of these ports. `file` leads to it. Raises OSError."""
     if name.startswith(_PATHS_TO_ANY_CARD):
         return True
     if name.startswith("/sys/"):

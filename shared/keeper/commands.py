@@ -19,6 +19,7 @@ import sys
 import time
 from typing import Any, Final
 
+from .card_opens import CardOpenWatch
 from .card_users import may_use_card
 from .messages import (
     LEASE_SESSION_ENV_VARIABLE,
@@ -168,7 +169,10 @@ class ToolKeeper:
         _transfer_terminal_foreground(self._step_process_group_id, self._plan.client_process_group)
         if self._step_exit_code is None:
             return self._kill_step_processes(step)
-        result = self._await_background_processes(deadline) if step is HoldStep.COMMAND else StepResult.EXITED
+        result = StepResult.EXITED
+        if step is HoldStep.COMMAND and self._running_processes():
+            with contextlib.closing(CardOpenWatch(self._plan.ports)) as opens:
+                result = self._await_background_processes(deadline, opens)
         return StepResult.SIGNALLED if self._forwarded_signal and result is StepResult.EXITED else result
 
     def _continue_if_foreground(self) -> None:
@@ -190,22 +194,29 @@ class ToolKeeper:
                 if not _transfer_terminal_foreground(client, self._step_process_group_id):
                     os.killpg(client, stop_signal)
 
-    def _await_background_processes(self, deadline: float) -> StepResult:
+    def _await_background_processes(self, deadline: float, opens: CardOpenWatch) -> StepResult:
         """Wait for the command's other processes. A daemon may never exit, so it counts only for a limited time.
 
-        After that, it counts for as long as it uses a card.
+        After that, it counts for as long as it has a card open, or has opened one within that time
+        (test_only_a_daemon_that_opens_the_card_again_and_again_keeps_the_hold).
         """
         exited_at = time.monotonic()
+        opened_at = -math.inf
+        wait_s = max(self._plan.detached_wait_s, _POLL_INTERVAL_S)
         reported = False
         has_reported_users = False
         session = os.getsid(0)
         while running := self._running_processes():
             if self._must_kill(deadline):
                 return self._kill_step_processes(HoldStep.COMMAND)
+            if opens.may_have_opened_card(running):
+                opened_at = time.monotonic()
             waited_s = time.monotonic() - exited_at
-            is_wait_over = self._forwarded_signal or waited_s >= max(self._plan.detached_wait_s, _POLL_INTERVAL_S)
+            is_wait_over = self._forwarded_signal or waited_s >= wait_s
             if is_wait_over and all(process.session_id != session for process in running):
                 users = [(item.pid, item.name) for item in running if may_use_card(item.pid, self._plan.ports)]
+                if not users and time.monotonic() - opened_at < wait_s:
+                    users = [(item.pid, item.name) for item in running]
                 if not users:
                     return StepResult.EXITED if self._forwarded_signal else StepResult.LEFT_DAEMON_RUNNING
                 if not has_reported_users:

@@ -158,3 +158,19 @@ def test_a_card_that_is_pulled_during_the_hold_is_reported_and_its_slot_works_ag
     assert CARD_1 not in guest.functions()
     link.act("seat", SLOT_1)
     guest.eventually(lambda: guest.driver(CARD_1) == "e1000e", "the driver of the reseated card")
+
+
+@pytest.mark.parametrize(
+    ("work", "keeps_hold"),
+    [(f"setpci -s {CARD_1} INTERRUPT_LINE=0:0", True), ("true < /dev/cpu_dma_latency", True), ("date", False)],
+    ids=["config space", "a node that sysfs ties to no card", "other work"],
+)
+def test_only_a_daemon_that_opens_the_card_again_and_again_keeps_the_hold(guest, work, keeps_hold):
+    daemon = f"for n in $(seq 30); do {work}; sleep 1; done; touch /run/done; exec sleep 600"
+    guest.run(f"echo '{daemon}' > /run/daemon")
+    tool = "setsid sh /run/daemon > /dev/null 2>&1 & echo $! > /run/daemon.pid"
+    options = "--drivers keep --daemon-wait 5 --after 'test ! -e /run/done || echo finished in the hold'"
+    code, output = run(guest, f"{HOLDFAST} hold --local {CARD_1} {options} -- sh -c '{tool}'")
+    guest.run("kill $(cat /run/daemon.pid)")
+
+    assert (code, "finished in the hold" in output) == (ExitCode.OVERDUE, keeps_hold), output

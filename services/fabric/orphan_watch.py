@@ -1,13 +1,12 @@
 """Detect and report slots that are masked without a lease (P10). `holdfast audit --fix` unmasks them."""
 
-from holdfast.shared.pcie import Address, Function, Owner, is_answered, is_orphan_mask
-from holdfast.shared.protocol.config_access import read_port_view, run_operations
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import LeaseOrphaned
-from holdfast.shared.protocol.fabric import Operation, PortService, Verb
 
 from .executor import EffectExecutor
 from .ledger.effects import make_event
 from .ledger.state import FabricState
+from .rules.orphans import is_slot_masked
 
 
 class OrphanMaskMonitor:
@@ -38,16 +37,4 @@ async def _find_masked_without_lease(state: FabricState) -> frozenset[Address]:
         for slot in slots
         if not state.leases_covering(slot.address) and state.find_quarantine(slot.address) is None
     ]
-    return frozenset([slot.address for slot in uncovered if await _is_orphan_mask(state, slot)])
-
-
-async def _is_orphan_mask(state: FabricState, slot: Function) -> bool:
-    if state.topology.control(slot.address).is_protected:  # it is polled, and has no event enabled
-        return False
-    view = await read_port_view(slot)
-    if state.topology.control(slot.address).hotplug is Owner.HOLDFAST:
-        return is_orphan_mask(view, has_lease_or_quarantine=False)
-    verbs = Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES
-    values = await run_operations(Operation(verb=verb, function=slot.address) for verb in verbs)
-    bound, unbound = (is_answered(value) and bool(value & PortService.HOTPLUG) for value in values)
-    return is_orphan_mask(view, has_lease_or_quarantine=False, pciehp_bound=bound, pciehp_unbound=unbound)
+    return frozenset([slot.address for slot in uncovered if await is_slot_masked(state, slot)])

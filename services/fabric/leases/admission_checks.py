@@ -25,6 +25,7 @@ from holdfast.services.fabric.rules.gate import (
 from holdfast.services.fabric.rules.gate_refusals import describe_system_risk, make_gate_refusal
 from holdfast.services.fabric.rules.masking import find_power_transition_refusal
 from holdfast.services.fabric.rules.modes import find_kernel_busy_refusal, find_mode_refusal, find_second_stage_refusal
+from holdfast.services.fabric.rules.orphans import find_needless_repair_refusal
 from holdfast.services.fabric.rules.quarantine import find_quarantine_refusal
 from holdfast.services.fabric.rules.recovery_needed import find_needless_recovery_refusal
 from holdfast.services.fabric.rules.risks import find_risks, keeps_driver, list_affected_functions, would_break_mounts
@@ -273,6 +274,13 @@ async def check_config_accessible(candidate: Candidate) -> Refused | None:
     return make_refusal(Reason.LEASE_CONFLICT, message)
 
 
+async def check_repair_needed(candidate: Candidate) -> Refused | None:
+    """Refuse a new repair for which the registers give no reason. No other lease masks its ports at this point."""
+    if candidate.existing is not None:
+        return None
+    return await find_needless_repair_refusal(candidate.state, candidate.request, candidate.port)
+
+
 async def check_gate(candidate: Candidate) -> Refused | None:
     """Refuse a new operation with a risk that is not overridden. Keep its unused disks from being mounted."""
     request = candidate.request
@@ -309,6 +317,7 @@ ADMISSION_CHECKS: Final[tuple[Callable[[Candidate], Awaitable[Refused | None]], 
     check_escalations,
     check_kernel_idle,
     check_config_accessible,
+    check_repair_needed,
     check_gate,
 )
 

@@ -22,6 +22,7 @@ class GatedOperation(Enum):
     RESET = auto()  # also each step of an escalation
     RESET_IN_HOLD = auto()
     POWER_OFF = auto()
+    REPAIR = auto()  # of a mask or a link-down that has no lease
     SECOND_STAGE = auto()
     INJECTION = auto()  # an error that the self-test or an operator causes
 
@@ -74,10 +75,11 @@ _HOLD: Final = frozenset({GatedOperation.HOLD})
 _RESET: Final = frozenset({GatedOperation.RESET})
 _RESET_IN_HOLD: Final = frozenset({GatedOperation.RESET_IN_HOLD})
 _POWER_OFF: Final = frozenset({GatedOperation.POWER_OFF})
+_REPAIR: Final = frozenset({GatedOperation.REPAIR})
 _SECOND_STAGE: Final = frozenset({GatedOperation.SECOND_STAGE})
 _INJECTION: Final = frozenset({GatedOperation.INJECTION})
 _RESETS: Final = _RESET | _RESET_IN_HOLD
-_ALL: Final = frozenset(GatedOperation)
+_ALL: Final = frozenset(GatedOperation) - _REPAIR  # that has its own rows
 _WITHOUT_OVERRIDES: Final = _SECOND_STAGE | _INJECTION
 _USES: Final = frozenset({RiskKind.USE, RiskKind.SETTINGS})
 
@@ -98,7 +100,7 @@ GATE_TABLE: Final = DecisionTable[GateConditions, Ruling](
         Ruling.REFUSE, "a test is not worth any risk"),
     DecisionRow("G7", when(risk=_USES | {RiskKind.ONLY_COPY}, operation=_SECOND_STAGE),
         Ruling.ALLOW, "the failed recovery has ended the use already"),
-    DecisionRow("G8", when(risk=RiskKind.UNBIND_BLOCKER),
+    DecisionRow("G8", when(risk=RiskKind.UNBIND_BLOCKER, operation=_ALL),
         Ruling.REFUSE, "the unbind could wait for ever, and no user is there to end it"),
     DecisionRow("G9", when(risk=RiskKind.ONLY_COPY, operation=_ALL - _SECOND_STAGE),
         Ruling.REFUSE, "Holdfast could not finish without that drive"),
@@ -131,6 +133,11 @@ GATE_TABLE: Final = DecisionTable[GateConditions, Ruling](
         Ruling.ALLOW, "Linux takes the link down in the same way"),
     DecisionRow("G22", when(risk=RiskKind.HOTPLUG, operation=_ALL - _HOLD),
         Ruling.ALLOW, "Linux does not mask such a slot either"),
+
+    DecisionRow("G23", when(risk=RiskKind.DRIVER_RESETS, operation=_REPAIR),
+        Ruling.REFUSE, "it unbinds pciehp as a hold does, and its request has no overrides"),
+    DecisionRow("G24", when(risk=frozenset(RiskKind) - {RiskKind.DRIVER_RESETS}, operation=_REPAIR),
+        Ruling.ALLOW, "it takes no link down"),
 )  # fmt: skip
 
 
@@ -140,6 +147,8 @@ def classify_operation(request: Open) -> GatedOperation | None:
         return GatedOperation.SECOND_STAGE
     if request.cause == INJECTION_CAUSE:
         return GatedOperation.INJECTION
+    if request.repairs_orphan:
+        return GatedOperation.REPAIR
     if request.priority is Priority.HOLD:
         return GatedOperation.HOLD
     if request.priority is Priority.USER and request.cause != Cause.ORPHAN_REPAIR:

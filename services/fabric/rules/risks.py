@@ -39,6 +39,8 @@ async def find_risks(
     state: FabricState, request: Open, port: Address, operation: GatedOperation, *, claims_disks: bool
 ) -> tuple[Risk, ...]:
     """Return the risks at a port. `claims_disks`: its unused disks cannot be mounted from now on."""
+    if operation is GatedOperation.REPAIR:
+        return tuple(await _find_driver_reset_risks(state, request, port))
     topology = state.topology
     affected = list_affected_functions(topology, request, port)
     peers = tuple(_list_peer_risks(topology, port, affected))
@@ -199,6 +201,8 @@ async def _find_driver_reset_risks(state: FabricState, request: Open, port: Addr
         return [Risk(RiskKind.DRIVER_RESETS, "the simulator's drivers reset no slot", applies=False)]
     drivers = await find_known_resetting_drivers(state.topology, port) if is_overridden else colliding
     advice = "If the tool works without the driver, use --drivers unbind" if request.priority is Priority.HOLD else ""
+    if request.repairs_orphan:
+        advice = "Unbind that driver through sysfs first, and bind it again after the repair"
     return [Risk(RiskKind.DRIVER_RESETS, item.description, item in colliding, advice=advice) for item in drivers]
 
 

@@ -109,7 +109,10 @@ class KernelEndpoints:
             return Refused(reason=Reason.UNKNOWN_PORT, message=f"{token} is not a hotplug slot, or does not respond")
         if verb == "status":
             return report
-        if verb == "power_off" and report.state is SlotState.OFF and not report.devices:
+        is_off = verb == "power_off" and report.state is SlotState.OFF and not report.devices
+        if is_off and request.overrides and (refusal := await self._find_power_off_refusal(report.port, request)):
+            return refusal  # it may be the wrong bay
+        if is_off:
             with contextlib.suppress(BusError, RefusedError):  # only the alarm is left to switch off
                 if await self._host.dismiss_lost_card(report.port):
                     return report

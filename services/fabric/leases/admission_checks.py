@@ -94,9 +94,13 @@ class Candidate:
 
     @property
     def unmatched_overrides(self) -> tuple[str, ...]:
-        """The overrides that name nothing. At a port without a device they cannot be checked, and do no harm."""
+        """The overrides that name nothing. An empty slot is no exception, because it is how a wrong bay looks."""
+        intent = self.request.intent
         has_device = any(not function.kind.is_bridge for function in self.state.topology.subtree(self.port))
-        if self.request.intent.is_continuation or not has_device:
+        is_for_lost_card = (
+            intent.reset_target is not None and not has_device
+        )  # a reset may revive it; its uses are gone
+        if intent.is_continuation or is_for_lost_card:
             return ()
         return list_unmatched_overrides(self.risks, self.request.overrides)
 

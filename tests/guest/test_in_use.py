@@ -136,3 +136,19 @@ def test_card_that_vanishes_in_a_hold_is_reported_and_its_port_unmasked(bed: Rec
     assert f"{NVME.function} removed" in hold.output
     bed.guest.eventually(lambda: NVME.port in bed.pciehp_ports(), "pciehp to be bound again")
     assert NVME.function not in bed.guest.functions()
+
+
+def test_only_the_settings_that_an_unbind_would_discard_refuse_a_reset(bed: RecoveryBed, holdfast: Holdfast) -> None:
+    guest, name = bed.guest, interface(bed)
+    link = "/run/busybox ip link set"
+    own_address = guest.run(f"cat /sys/class/net/{name}/address")
+
+    def check(change: str) -> int:
+        guest.run(f"{link} {interface(bed)} {change}")
+        return holdfast.run("reset", NIC.function, "--dry-run")[0]
+
+    guest.run(f"{link} {name} down; /run/busybox ip address flush dev {name}")
+    assert (check("address 02:00:00:00:00:01"), check(f"address {own_address}")) == (ExitCode.POLICY, 0)
+    assert check("name lan0") == ExitCode.POLICY
+    assert holdfast.run("hold", NIC.function, "--drivers", "keep", "--", "true")[0] == 0
+    assert (interface(bed), check(f"name {name}")) == ("lan0", 0)

@@ -229,7 +229,7 @@ def _read_interfaces(root: Path, selected: Iterable[Address]) -> Iterator[Device
         if int(read_text(interfaces / name / "flags") or "0", 16) & _IFF_UP:
             yield DeviceInUse(UseKind.NETWORK_INTERFACE, name, functions, f"{name} is up")
         else:
-            yield from describe_interface_settings(interfaces / name, functions)
+            yield from describe_interface_settings(root, name, functions)
 
 
 def _read_foreign_interfaces(files: PciSysfs, functions: Iterable[Address]) -> Iterator[DeviceInUse]:
@@ -279,8 +279,21 @@ def _read_cxl_memory(files: PciSysfs, functions: Iterable[Address]) -> Iterator[
 
 def _read_consoles(files: PciSysfs, functions: Iterable[Address]) -> Iterator[DeviceInUse]:
     for function in functions:
-        if read_text(files.function_directory(function) / "boot_vga") == "1":
+        if read_text(files.function_directory(function) / "boot_vga") == "1" and _shows_console(files.root, function):
             yield DeviceInUse(UseKind.CONSOLE, "console", frozenset({function}), "the console")
+
+
+def _shows_console(root: Path, boot_display: Address) -> bool:
+    """Return whether a console driver draws on the boot display, or may (Documentation/driver-api/console.rst)."""
+    consoles = root / "sys/class/vtconsole"
+    names = list_directory(consoles)
+    bound = [read_text(consoles / name / "name") or "" for name in names if read_text(consoles / name / "bind") != "0"]
+    drawing = [name for name in bound if not name.endswith("dummy device")]
+    if drawing and all(name.endswith("frame buffer device") for name in drawing):
+        owners = [find_parent_functions(resolve_links(path)) for path in (root / "sys/class/graphics").glob("fb[0-9]*")]
+        # The firmware's frame buffer is a platform device, which has the display as its parent only since Linux 6.9.
+        return not owners or any(boot_display in functions or not functions for functions in owners)
+    return bool(drawing) or not names
 
 
 def _find_vfio_users(files: PciSysfs, drivers: Mapping[Address, str]) -> Iterator[DeviceInUse]:

@@ -51,6 +51,7 @@ async def find_risks(
     uses = await QueryDeviceUses(tuple(sorted(checked)), claim_for=request.id if claims_disks else None)
     return (
         *_list_use_risks(uses, request.intent, affected),
+        *_list_displays(topology, checked),
         *peers,
         *_list_other_halves(topology, port, request.intent),
         *_list_virtual_channel_risks(state, request.intent, port, affected),
@@ -87,12 +88,19 @@ def _list_use_risks(uses: Sequence[Use], intent: Intent, affected: Collection[Ad
         applies = use.function in affected and (use.kind not in surviving or _may_be_admin_command(use))
         if use.kind is UseKind.DRIVER_BOUND and (intent.unbinds_drivers or intent.keeps_drivers):
             applies = False
-        if use.name == "nvidia_drm" and intent.keeps_drivers:  # it only blocks an unbind
+        if intent.keeps_drivers and (use.kind is UseKind.SETTINGS or use.name == "nvidia_drm"):  # only for an unbind
             applies = False
         description = f"{use.function}: {use.detail or use.name}"
         yield Risk(_RISK_BY_USE_KIND.get(use.kind, RiskKind.USE), description, applies, use)
         if use.is_vital and (intent.unbinds_drivers or intent.cuts_power):
             yield Risk(RiskKind.ONLY_COPY, description, applies)
+
+
+def _list_displays(topology: Topology, functions: Collection[Address]) -> Iterator[Risk]:
+    """Let the override `console` match any display. Up to 0.11.0, a boot display without a console needed it too."""
+    for function in (item.address for item in topology if item.address in functions and item.identity.is_display):
+        use = Use(function=function, kind=UseKind.CONSOLE, name=UseKind.CONSOLE)
+        yield Risk(RiskKind.USE, f"{function}: a display", applies=False, use=use)
 
 
 def _list_surviving_kinds(function: Address | None, uses: Sequence[Use]) -> frozenset[UseKind]:

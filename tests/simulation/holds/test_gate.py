@@ -140,3 +140,35 @@ async def test_the_dry_run_of_a_power_on_under_a_hold_is_refused_like_the_real_r
                 assert code == ExitCode.HELD, output
 
         assert (await host.hold([PORT], tool)).exit_code == 0
+
+
+@pytest.mark.parametrize("mode", [Mode.PROTECT, Mode.GUARD])
+async def test_an_override_matches_nothing_in_an_empty_slot(mode):
+    empty = "0000:00:02.0"
+    topology = make_shape(1, "ice", 0x8086, 0x1592, 0x020000).topology
+    topology += port(2, dpc=True, slot={"number": 2, "power_controller": True})
+    async with start_host(Shape(topology, PORT, CARD), mode) as host:
+        for command in ("power off {} --dry-run", "power off {} --yes", "hold {} --dry-run"):
+            code, output = await host.run(*command.format(empty).split(), "--override", "/data")
+            assert (code, "matches no use" in output) == (ExitCode.USAGE, True), output
+
+
+async def test_a_power_off_with_an_override_can_be_repeated():
+    async with start_host(make_gpus(2, _H100_SXM), Mode.PROTECT) as host:
+        for _ in range(2):
+            code, output = await host.run("power", "off", PORT, "--yes", "--override", "peers")
+            assert code == 0, output
+
+
+async def test_two_nics_with_one_unlisted_placeholder_are_switched_off_without_an_override():
+    fields = {"class": 0x020000, "serial": "00-00-00-00-12-34-56-78"}
+    slots = (port(n, dpc=True, slot={"number": n, "power_controller": True}) + card(n, "igb", **fields) for n in (1, 2))
+    async with start_host(Shape("".join(slots), PORT, CARD), Mode.PROTECT) as host:
+        assert (await host.run("power", "off", PORT, "--dry-run", "--override", "other-half")).exit_code == 0
+        code, output = await host.run("power", "off", PORT, "--yes")
+        assert code == 0, output
+
+
+async def test_the_override_console_matches_a_display_that_has_none():
+    async with start_host(make_gpus(1, _L4), Mode.GUARD) as host:
+        assert (await host.run("reset", CARD, "--dry-run", "--override", "console")).exit_code == 0

@@ -66,7 +66,9 @@ async def test_a_dry_run_gets_the_answer_of_the_real_run(tmp_path, operation, ki
     reply = await rig.send(make_open_request(DOWN, priority, overrides=overrides, intent=intent), role_of(priority))
     assert preview.refused == (None if isinstance(reply, Opened) else reply)
     assert isinstance(reply, Opened) or not hardware.writes
-    if operation != "reset by the kernel":
+    if (operation, kind) == ("hold that keeps the driver", UseKind.SETTINGS):  # only an unbind discards them
+        assert isinstance(reply, Opened) == (overrides != ("another",))
+    elif operation != "reset by the kernel":
         assert isinstance(reply, Opened) == (overrides == ("it",))
 
 

@@ -128,10 +128,27 @@ async def test_an_interface_that_is_up_is_in_use(tree: LinuxTree) -> None:
     assert await find_uses(tree, CARD, OTHER_CARD) == [(CARD, UseKind.NETWORK_INTERFACE, "eth0", "eth0 is up")]
 
 
-async def test_the_console_is_in_use(tree: LinuxTree) -> None:
+@pytest.mark.parametrize(
+    ("bound", "frame_buffer", "is_used"),
+    [
+        ("(S) VGA+", None, True),
+        ("(M) frame buffer device", device_path(CARD), True),
+        ("(M) frame buffer device", "platform/efi-framebuffer.0", True),
+        ("(M) frame buffer device", device_path(OTHER_CARD), False),
+        ("(S) dummy device", device_path(CARD), False),
+        (None, None, True),
+    ],
+    ids=["text mode", "its driver", "the firmware", "another display", "only a serial console", "unknown"],
+)
+async def test_the_boot_display_is_in_use_if_a_console_draws_on_it(tree: LinuxTree, bound, frame_buffer, is_used):
     tree.add(CARD, b"")
     (tree.directory(CARD) / "boot_vga").write_text("1\n")
-    assert await find_uses(tree, CARD) == [(CARD, UseKind.CONSOLE, "console", "the console")]
+    for number, name in enumerate((bound, "(M) frame buffer device") if bound else ()):
+        tree.file(f"sys/class/vtconsole/vtcon{number}/name", f"{name}\n")
+        tree.file(f"sys/class/vtconsole/vtcon{number}/bind", f"{1 - number}\n")
+    if frame_buffer:
+        tree.link("sys/class/graphics/fb0", tree.file(f"sys/devices/{frame_buffer}/graphics/fb0/name").parent)
+    assert await find_uses(tree, CARD) == [(CARD, UseKind.CONSOLE, "console", "the console")] * is_used
 
 
 async def test_open_vfio_group_is_a_use_of_all_its_devices(tree: LinuxTree) -> None:
@@ -178,6 +195,7 @@ async def test_bound_driver_is_a_use_except_for_pcieport(tree: LinuxTree) -> Non
         ("mtu", "9000", "an MTU of 9000"),
         ("addr_assign_type", "3", "the MAC address 02:00:00:00:00:01"),
         ("ifindex", str(socket.if_nametoindex("lo")), "an IP address"),
+        ("ifalias", "uplink", "the alias 'uplink'"),
         ("upper_bond0", "", "the upper interface bond0"),
     ],
 )
@@ -189,3 +207,30 @@ async def test_settings_of_an_interface_that_is_down_are_a_use(tree: LinuxTree, 
     tree.link("sys/class/net/ens9", tree.root / directory)
     expected = [(CARD, UseKind.SETTINGS, "ens9", f"ens9 has {setting}")] if setting else []
     assert await find_uses(tree, CARD) == expected
+
+
+_UDEV = {"run/udev/control": "", "run/udev/data/n9999": "E:ID_NET_NAME_PATH=enp3s0\nE:ID_NET_NAME=lan0\n"}
+
+
+@pytest.mark.parametrize(
+    ("name", "files", "is_lost"),
+    [
+        ("lan0", {}, True),
+        ("enp3s0", {}, True),
+        ("eth0", {}, False),
+        ("eth7", {}, True),
+        ("enp3s0", _UDEV, False),
+        ("lan0", _UDEV, True),
+        ("lan0", _UDEV | {"etc/udev/rules.d/70-net.rules": 'SUBSYSTEM=="net", NAME="lan0"'}, False),
+        ("lan0", _UDEV | {"etc/udev/rules.d/70-net.rules": '# NAME="lan0"\nNAME=="lan0", RUN+="true"'}, True),
+        ("lan0", _UDEV | {"run/systemd/network/10-netplan.link": "[Link]\nName=lan0"}, False),
+        ("lan0", _UDEV | {"proc/1/root/etc/systemd/network/10-lan.link": "[Link]\nName=lan0"}, False),
+    ],
+)
+async def test_a_name_is_a_setting_unless_udev_or_the_kernel_would_choose_it(tree: LinuxTree, name, files, is_lost):
+    directory = f"sys/devices/{device_path(CARD)}/net/{name}"
+    for path, text in (files | {f"{directory}/name_assign_type": "4", f"{directory}/ifindex": "9999"}).items():
+        tree.file(path, f"{text}\n")
+    tree.link(f"sys/class/net/{name}", tree.root / directory)
+    use = (CARD, UseKind.SETTINGS, name, f"{name} has a name that was set by hand")
+    assert await find_uses(tree, CARD) == [use] * is_lost

@@ -26,6 +26,7 @@ from .guest import GUEST_TIMEOUT_S, Guest
 REPOSITORY: Final = Path(__file__).parents[2]
 GUEST_SERVICES: Final = ("fabric", "kernel")
 OUTSIDE_SERVICES: Final = ("coordinator",)
+PROTECT_DRIVES: Final = {"HOLDFAST_OVERRIDE": "all=drive"}
 PORT_SERVICES: Final = ("hotplug", "aer", "dpc")  # for the ports that Holdfast owns
 _HOST_ADDRESS_IN_GUEST: Final = "10.0.2.2"
 _PRESENCE_DETECT_CHANGED_ENABLE: Final = 0x0008  # in Slot Control
@@ -294,9 +295,9 @@ def run_holdfast(
     own: tuple[str, ...] = (),
     settings: Mapping[str, str] | None = None,
 ) -> Iterator[Holdfast]:
-    """Start all services of a mode, and stop them on exit."""
+    """Start all services of a mode, and stop them on exit. Drives are protected, unless `settings` has overrides."""
     precompile()
-    holdfast = Holdfast(guest, nats, mode, host, directory, own, settings)
+    holdfast = Holdfast(guest, nats, mode, host, directory, own, {**PROTECT_DRIVES, **(settings or {})})
     try:
         holdfast.start(*services_for_mode(mode))
         if mode is Mode.PROTECT:

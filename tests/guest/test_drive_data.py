@@ -1,4 +1,4 @@
-"""With default settings, mode protect harms no data on a drive that is in use. ROUNDS repeats the first three tests."""
+"""With the override `drive`, these cases harm no data on a drive in use. ROUNDS repeats the first three tests."""
 
 import os
 import signal

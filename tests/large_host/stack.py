@@ -101,6 +101,7 @@ class LargeHost(SubprocessStack):
             "PYTHONPATH": str(imports),
             "HOLDFAST_MODE": mode,
             "HOLDFAST_OWN": ",".join(own),
+            **({"HOLDFAST_OVERRIDE": "all=drive"} if checkout == REPOSITORY else {}),  # releases up to 0.11 lack it
             "HOLDFAST_RUN_DIR": str(tree.root / "run"),
             "HOLDFAST_RECONCILE_S": "3000",  # the periodic comparison of the whole host is no part of an operation
             **settings,

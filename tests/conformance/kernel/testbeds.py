@@ -139,7 +139,12 @@ class Model(KernelUnderTest):
         for slot in SLOTS:
             driver = {"name": slot.driver, "delay_s": {"error_detected": float(SLOW_DRIVER_S * (slot is SLOW))}}
             tables += [
-                port(slot.port.device, bus=[slot.card.bus] * 2, dpc=True, slot={"number": slot.card.bus}),
+                port(
+                    slot.port.device,
+                    bus=[slot.card.bus] * 2,
+                    dpc=True,
+                    slot={"number": slot.card.bus, "presence_pins": True},
+                ),
                 function(str(slot.card), "endpoint", bars=[0x4000], flr=slot is NVME, driver=driver),
             ]
         self._machine = Machine(parse_topology("".join(tables)), "boot")

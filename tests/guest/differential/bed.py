@@ -16,7 +16,7 @@ from holdfast.shared.protocol.fabric import Mode
 from tests.conftest import NatsServer
 from tests.guest import fork_server
 from tests.guest.guest import ADDRESS, Guest, boot_guest, retry_set_up
-from tests.guest.holdfast import GUEST_SERVICES, Holdfast, precompile, services_for_mode
+from tests.guest.holdfast import GUEST_SERVICES, PROTECT_DRIVES, Holdfast, precompile, services_for_mode
 from tests.guest.kernels import Kernel
 from tests.guest.links import set_parameters
 from tests.guest.server.hardware import PARAMETERS, TIMEOUTS, set_up_server
@@ -27,7 +27,7 @@ from . import in_guest
 
 _SERVICES: Final = services_for_mode(Mode.PROTECT)
 _PARAMETERS: Final = f"{PARAMETERS} log_buf_len=16M net.ifnames=1"
-_SETTINGS: Final = {"HOLDFAST_STORM_RECOVERIES": "1000"}  # a campaign has more recoveries than a storm
+_SETTINGS: Final = {"HOLDFAST_STORM_RECOVERIES": "1000"} | PROTECT_DRIVES  # a campaign has more recoveries than a storm
 _RAM_DISK_BYTES: Final = 4 << 20
 _REQUEST_PORT: Final = 7000
 _REPLY_TIMEOUT_S: Final = 30.0

@@ -17,14 +17,15 @@ from holdfast.shared.protocol.fabric import Mode
 from tests.conftest import NatsServer
 from tests.guest import fork_server
 from tests.guest.guest import EARLY_TRACING, Guest, boot_guest, retry_set_up
-from tests.guest.holdfast import Holdfast, precompile, run_holdfast
+from tests.guest.holdfast import PROTECT_DRIVES, Holdfast, precompile, run_holdfast
 from tests.guest.kernels import Kernel
 from tests.guest.links import LinkPorts, create_roms, load_modules, set_parameters
 from tests.guest.packages import find_mkfs
 
 _WRITER: Final = f"{sys.executable} -I -S {Path(__file__).with_name('writer.py')}"
-_CARD_REGISTERS: Final = ("BASE_ADDRESS_0", "BASE_ADDRESS_1", "CAP_EXP+8.w", "CAP_MSIX+2.w", "COMMAND")
+_CARD_REGISTERS: Final = (*(f"BASE_ADDRESS_{bar}" for bar in range(4)), "CAP_EXP+8.w", "CAP_MSIX+2.w", "COMMAND")
 _HOTPLUG_ENABLES: Final = "1028"
+EVENT_ENABLES: Final = "1008"  # without Hot-Plug Interrupt Enable
 _UPTIME: Final = "cut -d ' ' -f 1 /proc/uptime"
 
 
@@ -43,6 +44,7 @@ class Bay(NamedTuple):
 PLAIN: Final = Bay("0000:00:08.0", "0000:01:00.0", 5)  # its kind of presence can be chosen
 PINS: Final = Bay("0000:00:09.0", "0000:02:00.0", 5)  # it declares presence pins, and has a power controller
 BAYS: Final = (PLAIN, PINS)
+NIC_PORT, NIC = "0000:00:0a.0", "0000:03:00.0"
 # Each kind of presence: a bay that has it, and the parameter of link_ports that it needs.
 PRESENCES: Final = {
     "declared pins": (PINS, None),
@@ -63,13 +65,14 @@ class Harm(NamedTuple):
 
 
 class DriveBed:
-    """A guest with two drives. `holdfast` is set while mode protect runs."""
+    """A guest with two drives and a NIC. `holdfast` is set while mode protect runs."""
 
     def __init__(self, guest: Guest, kernel: Kernel, directory: Path) -> None:
         self.guest, self.kernel, self._directory = guest, kernel, directory
         self.holdfast: Holdfast | None = None
+        self._protects_drives = False
         ports = [bay.port for bay in BAYS]
-        self.links = LinkPorts(guest, kernel, *ports, power=[PINS.port], pins=[PINS.port])
+        self.links = LinkPorts(guest, kernel, *ports, NIC_PORT, power=[PINS.port], pins=[PINS.port])
         load_modules(guest, kernel, "slow_nvme", "plain_nvme")
         self.links.enumerate()
         guest.run(f"setpci -s {PINS.port} CAP_EXP+18.w=4000:4000")  # In-Band PD Disable, which Linux 6.12 does not set
@@ -78,23 +81,25 @@ class DriveBed:
         fork_server.prepare(guest)
 
     @contextmanager
-    def protected(self) -> Iterator[Holdfast]:
-        """Run mode protect during the block."""
+    def protected(self, *, drives: bool = True) -> Iterator[Holdfast]:
+        """Run mode protect during the block; without `drives`, with the default settings."""
+        self._protects_drives = drives
+        settings = PROTECT_DRIVES if drives else {"HOLDFAST_OVERRIDE": ""}
         (directory := self._directory / f"protect-{time.monotonic_ns()}").mkdir()
         nats = NatsServer(directory)
         nats.start()
         try:
-            with run_holdfast(self.guest, nats, Mode.PROTECT, "lab", directory) as self.holdfast:
+            with run_holdfast(self.guest, nats, Mode.PROTECT, "lab", directory, (), settings) as self.holdfast:
                 yield self.holdfast
         finally:
             self.holdfast = None
             nats.kill()
 
     def find_disk(self, bay: Bay) -> str:
-        """Wait until a bay's drive has its block device, and is protected if Holdfast runs."""
+        """Wait until a bay's drive has its block device, and is protected if it is to be."""
         command = f"for disk in {bay.directory}/nvme/*/nvme*n*; do ls /dev/${{disk##*/}} || true; done 2> /dev/null"
         self.guest.eventually(lambda: self.guest.run(command), "the drive")
-        if self.holdfast is not None:
+        if self.holdfast is not None and self._protects_drives:
             self.holdfast.wait_for_slots(bay.port)
         return self.guest.run(command)
 
@@ -120,16 +125,22 @@ class DriveBed:
         intact = self.guest.run(f"mount {self.find_disk(bay)} /mnt && {_WRITER} verify /mnt/data && umount /mnt")
         return Harm(lost_files=len(result["ended_at"]) + result["failures"] - int(intact))
 
-    def reset_by_script(self, down_s: float = 0.5, ready_s: float = 1.0) -> Harm:
-        """Reset a drive as vendors' scripts do, with the hotplug interrupt disabled."""
-        port, card = f"setpci -s {PLAIN.port}", f"setpci -s {PLAIN.drive}"
-        save = "; ".join(f"r{index}=$({card} {name})" for index, name in enumerate(_CARD_REGISTERS))
-        restore = " ".join(f"{name}=$r{index}" for index, name in enumerate(_CARD_REGISTERS))
-        script = f"""{save}; control=$({port} CAP_EXP+18.w); {port} CAP_EXP+18.w=0:{_HOTPLUG_ENABLES}
-            {port} BRIDGE_CONTROL=40:40; sleep {down_s}; {port} BRIDGE_CONTROL=0:40; sleep {ready_s}; {card} {restore}
-            {port} CAP_EXP+1a.w=0108 CAP_EXP+18.w=$control:{_HOTPLUG_ENABLES}
-            echo 1 > {PLAIN.directory}/reset || true; sleep 3"""
+    def reset_by_script(self, down_s: float = 0.5, ready_s: float = 1.0, enables: str = _HOTPLUG_ENABLES) -> Harm:
+        """Reset a drive as vendors' scripts do, with these bits of Slot Control cleared."""
+        script = _make_reset_script(PLAIN.port, PLAIN.drive, enables, down_s, ready_s)
+        script += f"; echo 1 > {PLAIN.directory}/reset || true; sleep 3"
         return self.write_files_during(PLAIN, lambda: self.guest.run(script))
+
+    def keeps_nic_through_script(self, enables: str) -> bool:
+        """Reset the NIC in the same way while its interface is up. Return whether the kernel has kept its device."""
+        guest = self.guest
+        guest.eventually(lambda: guest.driver(NIC), "the NIC")
+        guest.run(f"/run/busybox ip link set $(ls /sys/bus/pci/devices/{NIC}/net) up")
+        if self.holdfast is not None:
+            self.holdfast.wait_for_slots(NIC_PORT)
+        inode = guest.inode(NIC)
+        guest.run(f"sleep 1; {_make_reset_script(NIC_PORT, NIC, enables, 0, 4)}; sleep 3")
+        return guest.inode(NIC) == inode
 
     @contextmanager
     def slow_recoveries(self, seconds: float, parameter: str | None = None) -> Iterator[None]:
@@ -143,10 +154,12 @@ class DriveBed:
             set_parameters(self.guest, "slow_nvme", detected_ms=0)
             set_parameters(self.guest, "link_ports", native_dpc=1, **dict.fromkeys(names, False))
 
-    def swap_in_recovery(self, bay: Bay, parameter: str | None, pull_s: float = 1.0, away_s: float = 4.0) -> Harm:
-        """Swap a drive while a DPC recovery of 7 s holds its link down."""
+    def swap_in_recovery(
+        self, bay: Bay, parameter: str | None, pull_s: float = 1.0, away_s: float = 4.0, contained_s: float = 7.0
+    ) -> Harm:
+        """Swap a drive while a DPC recovery holds its link down."""
         dpc, pull, swap = (self.links.command(action, bay.port) for action in ("dpc", "pull", "swap"))
-        with self.slow_recoveries(7, parameter), self.writing(bay, "block") as result:
+        with self.slow_recoveries(contained_s, parameter), self.writing(bay, "block") as result:
             inode = self.guest.inode(bay.drive)
             swapped_at = float(self.guest.run(f"{dpc}; sleep {pull_s}; {pull}; sleep {away_s}; {swap}; {_UPTIME}"))
             self.guest.eventually(lambda: self.guest.inode(bay.drive) not in {inode, None}, "the other drive")
@@ -171,6 +184,15 @@ class DriveBed:
         return Harm(foreign_writes=sum(at > swapped_at for at in json.loads(result)["started_at"]))
 
 
+def _make_reset_script(port: str, function: str, enables: str, down_s: float, ready_s: float) -> str:
+    at_port, at_card = f"setpci -s {port}", f"setpci -s {function}"
+    save = "; ".join(f"r{index}=$({at_card} {name})" for index, name in enumerate(_CARD_REGISTERS))
+    restore = " ".join(f"{name}=$r{index}" for index, name in enumerate(_CARD_REGISTERS))
+    return f"""{save}; control=$({at_port} CAP_EXP+18.w); {at_port} CAP_EXP+18.w=0:{enables}
+        {at_port} BRIDGE_CONTROL=40:40; sleep {down_s}; {at_port} BRIDGE_CONTROL=0:40; sleep {ready_s}
+        {at_card} {restore}; {at_port} CAP_EXP+1a.w=0108 CAP_EXP+18.w=$control:{enables}"""
+
+
 @retry_set_up
 @contextmanager
 def boot_drive_bed(kernel: Kernel, directory: Path) -> Iterator[DriveBed]:
@@ -187,6 +209,7 @@ def boot_drive_bed(kernel: Kernel, directory: Path) -> Iterator[DriveBed]:
                 f"-drive if=none,id=disk{index},format=raw,cache=unsafe,file={disk}",
                 f"nvme,bus=bay{index},drive=disk{index},serial=drive{index}",
             )
+        devices += ("pcie-root-port,id=nic,addr=0xa,chassis=3,slot=6", "e1000e,bus=nic,romfile=")
         guest = stack.enter_context(boot_guest(kernel, directory, devices, f"loglevel=2 {EARLY_TRACING}"))
         yield DriveBed(guest, kernel, directory)
 

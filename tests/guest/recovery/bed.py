@@ -17,7 +17,7 @@ from holdfast.shared.protocol.fabric import Mode
 from tests.conftest import NatsServer
 from tests.guest import fork_server
 from tests.guest.guest import EARLY_TRACING, GUEST_TIMEOUT_S, Guest, boot_guest, retry_set_up
-from tests.guest.holdfast import Holdfast, precompile, services_for_mode
+from tests.guest.holdfast import PROTECT_DRIVES, Holdfast, precompile, services_for_mode
 from tests.guest.kernels import Kernel
 from tests.guest.links import LinkPorts, load_modules, set_parameters
 from tests.guest.packages import find_mkfs
@@ -40,6 +40,7 @@ class RecoveryBed:
         self.guest, self.platform = guest, platform
         self.holdfast: Holdfast | None = None
         self.host = "lab"  # the name under which `start_holdfast` runs the services
+        self.protects_drives = True  # whether it sets the override `drive`
         self._directory = directory
         self._functions = [card.function for card in Card] + [NO_HANDLERS_FUNCTION] * two_functions
         self._nats: NatsServer | None = None
@@ -119,7 +120,10 @@ class RecoveryBed:
     def _wait_for_protection(self) -> None:
         """Wait until Holdfast has taken the slots again: it leaves a new card to pciehp for some seconds."""
         if self.holdfast is not None and self._started is not None and self.holdfast.mode is Mode.PROTECT:
-            self.holdfast.wait_for_slots(*(self._started[1] or PORTS))
+            self.holdfast.wait_for_slots(*self._list_taken_ports(self._started[1]))
+
+    def _list_taken_ports(self, own: tuple[str, ...]) -> list[str]:
+        return [port for port in own or PORTS if self.protects_drives or port != Card.NVME.port]
 
     def _restore_ports(self) -> None:
         self.wait_for_recoveries()
@@ -146,10 +150,11 @@ class RecoveryBed:
         self._nats.start()
         self._started = (mode, own, settings)
         owned_ports = own or (PORTS if mode is Mode.OWN else ())
-        self.holdfast = Holdfast(self.guest, self._nats, mode, self.host, directory, owned_ports, _SETTINGS | settings)
+        environment = _SETTINGS | (PROTECT_DRIVES if self.protects_drives else {}) | settings
+        self.holdfast = Holdfast(self.guest, self._nats, mode, self.host, directory, owned_ports, environment)
         self.holdfast.start_together(*services_for_mode(mode))
         if "hotplug" in services_for_mode(mode):
-            self.holdfast.wait_for_slots(*(own or PORTS))
+            self.holdfast.wait_for_slots(*self._list_taken_ports(own))
         if mode is Mode.OWN:  # DPC is disabled from the unbinding of the kernel's driver until Holdfast enables it
             self.guest.eventually(lambda: all(map(self._is_dpc_enabled, owned_ports)), "DPC to be enabled")
         return self.holdfast

@@ -20,9 +20,11 @@ def main() -> None:
     with command_bed(options.kernel, platform) as bed:
         bed.prepare_holdfast()
         bed.configure(pciehp_waits=not options.native)
+        bed.protects_drives = options.native
         report("DPC is triggered on two ports while their cards are in use. The cards stay in their slots.")
         if options.native:
             report("The kernel owns AER and DPC. pciehp does not wait for DPC, as in Debian's kernels.")
+            report("So Holdfast gets the override `drive`, without which the drive would stay with pciehp.")
         else:
             report("The firmware owns AER and DPC, as on most servers, and notifies the kernel through EDR.")
             report("pciehp waits up to 4 s for the recovery, as in kernels with CONFIG_PCIE_EDR.")

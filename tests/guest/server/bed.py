@@ -10,7 +10,7 @@ from typing import Final
 from holdfast.shared.protocol.fabric import Mode
 from tests.guest import fork_server
 from tests.guest.guest import Guest, boot_guest, retry_set_up
-from tests.guest.holdfast import GUEST_SERVICES, Holdfast, precompile, services_for_mode
+from tests.guest.holdfast import GUEST_SERVICES, PROTECT_DRIVES, Holdfast, precompile, services_for_mode
 from tests.guest.kernels import Kernel
 from tests.guest.links import Action, LinkPorts, load_modules
 
@@ -36,6 +36,7 @@ class ServerBed:
     def __init__(self, guest: Guest, kernel: Kernel, directory: Path) -> None:
         self.guest, self.kernel = guest, kernel
         self.holdfast: Holdfast | None = None
+        self.protects_drives = True  # whether it sets the override `drive`
         self.mirror = Mirror(guest)
         self._nats = guest_nats.GuestNats(guest)
         self._directory = directory
@@ -67,7 +68,11 @@ class ServerBed:
         self.guest.eventually(is_complete, "all cards with their drivers and names")
         self.set_nic(up=True)
         if self.holdfast is not None:
-            self.holdfast.wait_for_slots(*PROTECTED_PORTS)
+            self.holdfast.wait_for_slots(*self._protected_ports)
+
+    @property
+    def _protected_ports(self) -> tuple[str, ...]:
+        return PROTECTED_PORTS if self.protects_drives else (NIC.port, PAIR.port)
 
     def set_nic(self, *, up: bool) -> None:
         """Bring the interface of the NIC up or down."""
@@ -109,11 +114,12 @@ class ServerBed:
             Mode.PROTECT,
             "server",
             self._log_directory,
+            settings=PROTECT_DRIVES if self.protects_drives else None,
             timeouts=TIMEOUTS,
             guest_settings=settings,
         )
         self.holdfast.start_together(*SERVICES)
-        self.holdfast.wait_for_slots(*(slots or PROTECTED_PORTS))
+        self.holdfast.wait_for_slots(*(slots or self._protected_ports))
         return self.holdfast
 
     def stop_holdfast(self) -> None:

@@ -45,6 +45,7 @@ pivot_root . host; exec chroot . /lib/systemd/systemd --unit=multi-user.target -
 _BUILD_IMAGE: Final = f"""
 cp -a "$0" tree; dpkg --root="$PWD/tree" --force-unsafe-io -i holdfast.deb >&2; cd tree
 sed -i 's/^HOLDFAST_MODE=.*/HOLDFAST_MODE=protect/' etc/holdfast/holdfast.conf; echo storage > etc/hostname
+echo HOLDFAST_OVERRIDE=all=drive >> etc/holdfast/holdfast.conf
 for unit in {_MASKED_UNITS}; do ln -sf /dev/null etc/systemd/system/$unit; done
 echo DefaultTimeoutStartSec=400 >> etc/systemd/system.conf; mkdir -p var/log/journal
 echo 0123456789abcdef0123456789abcdef > etc/machine-id; echo 'AUTO -all' > etc/mdadm/mdadm.conf

@@ -13,7 +13,7 @@ from tests.guest.server.mirror import DATA_FILE
 
 from .row import Row, compare_times
 
-_MARGIN_S: Final = 1.0
+_MARGINS_S: Final = {"default": 0.1, "override `drive`": 1.0}
 _ACTIONS: Final[dict[Action, str]] = {"pull": "without DPC", "yank": "with DPC"}
 _SLOT: Final = BAY_A21  # the member that has DPC
 
@@ -22,14 +22,17 @@ def check_mirror(bed: ServerBed, runs: int = 3) -> Iterator[Row]:
     """Pull a member of the mirror under writes, and compare the medians of each pull's longest stall."""
     bed.stop_holdfast()
     alone = {action: [_pull_member(bed, action).stall_s for _ in range(runs)] for action in _ACTIONS}
-    with bed.protected():
-        for action, name in _ACTIONS.items():
-            results = [_pull_member(bed, action) for _ in range(runs)]
-            stalls_s = [result.stall_s for result in results]
-            row = compare_times(f"mirror stall when a drive is pulled, {name}", alone[action], stalls_s, _MARGIN_S)
-            if errors := sum(result.errors for result in results):
-                row = row._replace(protect=f"{row.protect}, {errors} I/O errors", met=False)
-            yield row
+    for setting, margin_s in _MARGINS_S.items():
+        bed.protects_drives = setting != "default"
+        with bed.protected():
+            for action, name in _ACTIONS.items():
+                results = [_pull_member(bed, action) for _ in range(runs)]
+                stalls_s = [result.stall_s for result in results]
+                check = f"mirror stall when a drive is pulled, {name} ({setting})"
+                row = compare_times(check, alone[action], stalls_s, margin_s)
+                if errors := sum(result.errors for result in results):
+                    row = row._replace(protect=f"{row.protect}, {errors} I/O errors", met=False)
+                yield row
 
 
 def _pull_member(bed: ServerBed, action: Action) -> WriteResult:

@@ -47,12 +47,23 @@ def check_recovery(bed: RecoveryBed, runs: int = 1) -> Iterator[Row]:
     Linux alone runs last, because it can crash: in 5.10.223, DPC recovery polls a card that pciehp has already freed.
     """
     bed.prepare_holdfast()
+    bed.protects_drives = False
+    by_default = {case: _run_case(bed, case, runs) for case in _prepare_cases(bed, "protect") if case.pciehp_waits}
+    bed.stop_holdfast()
+    bed.protects_drives = True
     protected = {case: _run_case(bed, case, runs) for case in _prepare_cases(bed, "protect")}
     assert not _has_crashed(bed), f"the kernel crashed in mode protect. Its kernel says\n{bed.guest.dmesg()[-6000:]}"
     alone = _describe_linux_alone(bed, runs)
-    for case, outcomes in protected.items():
-        kept = all(outcome.intact for run in outcomes for outcome in run.values())
-        yield Row(case.name, alone.get(case, "not run after the crash"), _describe(outcomes), "all kept", kept)
+    for setting, results in (("default", by_default), ("override `drive`", protected)):
+        for case, outcomes in results.items():
+            kept = all(outcome.intact for run in outcomes for outcome in run.values())
+            yield Row(
+                f"{case.name} ({setting})",
+                alone.get(case, "not run after the crash"),
+                _describe(outcomes),
+                "all kept",
+                kept,
+            )
 
 
 def check_lockdown(bed: RecoveryBed, runs: int = 1) -> Iterator[Row]:

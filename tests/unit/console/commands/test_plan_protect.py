@@ -23,8 +23,9 @@ def bridge(address, kind, buses, *, ids=INTEL, slot=None):
 
 
 def card(address, driver, extra=""):
+    kind = "0108" if driver == "nvme" else "0200" if driver in {"ice", "mlx5_core", "vfio-pci"} else "1200"
     return (
-        f"{address} Device [0108]: Card [144d:a808]\n\tCapabilities: [70] Express (v2) Endpoint, MSI 00\n"
+        f"{address} Device [{kind}]: Card [144d:a808]\n\tCapabilities: [70] Express (v2) Endpoint, MSI 00\n"
         f"\t\tDevCtl:\tCorrErr+ NonFatalErr+ FatalErr+\n{extra}\tKernel driver in use: {driver}\n\n"
     )
 
@@ -38,7 +39,8 @@ def run_plan(tmp_path, capsys, dump, **options):
 @pytest.mark.parametrize(
     ("port", "driver", "extra", "why_not", "unless"),
     [
-        ({}, "nvme", "", None, []),
+        ({}, "nvme", "", "=drive", []),
+        ({}, "ice", "", None, []),  # the dump does not show whether DPC is enabled
         ({}, "mlx5_core", "", "=driver-resets", []),
         ({}, "nvidia", "", None, []),
         ({}, "xe", "", None, ["ignore-hotplug"]),
@@ -47,7 +49,7 @@ def run_plan(tmp_path, capsys, dump, **options):
         ({}, "idxd", ATS, "=ats", []),
         ({"ids": AMD}, "idxd", ATS, None, []),
         ({"ids": None}, "idxd", ATS, None, ["ats"]),
-        ({"slot": "PwrCtrl+ PwrInd+"}, "nvme", "", None, ["lockdown"]),
+        ({"slot": "PwrCtrl+ PwrInd+"}, "nvidia", "", None, ["lockdown"]),
         ({"slot": None}, "nvme", "", "not a hotplug slot", []),
     ],
 )
@@ -58,8 +60,8 @@ def test_a_slot_is_judged_by_the_rules_of_the_fabric(tmp_path, capsys, port, dri
     assert (why_not or "") in (coverage["why_not"] or "")
 
 
-@pytest.mark.parametrize(("driver", "covered"), [("nvme", 3), ("vfio-pci", 1)])
-def test_bays_behind_a_switch_are_covered_although_they_share_a_number(tmp_path, capsys, driver, covered):
+@pytest.mark.parametrize(("driver", "covered"), [("nvme", 0), ("ice", 1)])
+def test_a_switch_with_bays_stays_with_pciehp_but_the_nic_in_a_bay_does_not(tmp_path, capsys, driver, covered):
     dump = (
         bridge("00:01.0", "Root Port", (1, 4), slot="PwrCtrl-")
         + bridge("01:00.0", "Upstream Port", (2, 4))
@@ -69,3 +71,10 @@ def test_bays_behind_a_switch_are_covered_although_they_share_a_number(tmp_path,
         + card("04:00.0", driver)
     )
     assert f"would cover {covered} of 3 occupied" in "".join(run_plan(tmp_path, capsys, dump))
+
+
+def test_an_adapter_without_dpc_is_covered_only_on_an_old_kernel(tmp_path, capsys):
+    aer = "\tCapabilities: [100 v2] Advanced Error Reporting\n\n"
+    dump = bridge("00:01.0", "Root Port", (1, 1), slot="PwrCtrl-")[:-1] + aer + card("01:00.0", "ice")
+    output = " ".join("".join(run_plan(tmp_path, capsys, dump)).split())
+    assert "protected, unless the kernel is 6.16 or later" in output

@@ -39,6 +39,7 @@ def read_card(
         functions = [_read_function(function, identities.get(function.name, {}), ignored) for function in card]
     else:
         functions = [FunctionReading(function.class_code, function.driver) for function in card]
+    is_reseated = registers.pins.show_card and registers.pins.was_reseated(slot.have_pins_shown_card)
     reading = SlotReading(
         is_link_up=registers.is_link_up,
         is_held_down=is_held_down,
@@ -46,9 +47,9 @@ def read_card(
         is_hotplug_disabled=slot.had_interrupt_enable and not registers.has_interrupt_enable,
         has_presence_event=registers.has_presence_event,
         is_present=registers.has_card,
-        have_pins_shown_card=registers.declares_pins and slot.have_pins_shown_card,
+        have_pins_shown_card=registers.declares_pins and bool(slot.have_pins_shown_card),
         is_presence_late=slot.is_presence_late,
-        was_reseated=registers.was_reseated and slot.trusts_presence_event,
+        was_reseated=is_reseated and slot.trusts_presence_event,
         has_latched_event=registers.has_event,
         may_have_lost_event=slot.has_resumed or slot.follows_lease,
         follows_lease=slot.follows_lease,

@@ -2,7 +2,7 @@
 
 Presence Detect State is the OR of in-band and out-of-band presence (PCIe r6.2 §7.5.3.11). In-band presence follows the
 link, so PDS = 0 means nothing while the port is contained, disabled, in reset or without power. If in-band presence is
-disabled (Slot Control bit 14, §7.5.3.10), the bit reflects only the card's pins and is always reliable.
+disabled (Slot Control bit 14, §7.5.3.10), the bit reflects only the card's pins, unless these never show it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 import msgspec
+
+from holdfast.shared.config_space.pins import PinReading
 
 from . import registers as reg
 from ._address import Address
@@ -143,12 +145,19 @@ class PortView(msgspec.Struct, frozen=True):
     @property
     def has_presence_pins(self) -> bool:
         """Whether the port declares presence pins, and they are not seen to miss a card whose link is active."""
-        return self.in_band_presence_disabled and (bool(self.presence_detected) or not self.link_active)
+        may_show_card = not (self.link_active or self.port.pins_miss_card)
+        return self.in_band_presence_disabled and (bool(self.presence_detected) or may_show_card)
+
+    @property
+    def pins(self) -> PinReading:
+        """The reading of the presence pins."""
+        has_changed = bool(self.latched_changes & reg.SlotStatus.PRESENCE_CHANGED)
+        return PinReading(self.in_band_presence_disabled, bool(self.presence_detected), has_changed, self.link_active)
 
     @property
     def have_pins_changed(self) -> bool:
         """Whether presence pins have latched a change, so that the card was reseated, replaced or pulled."""
-        return self.has_presence_pins and bool(self.latched_changes & reg.SlotStatus.PRESENCE_CHANGED)
+        return self.pins.was_reseated(has_shown_card=False if self.port.pins_miss_card else None)
 
     def presence(self, *, link_may_be_up: bool = True) -> Presence:
         """Interpret Presence Detect State. `link_may_be_up`: no upstream port holds the link down."""

@@ -84,6 +84,8 @@ class Function(msgspec.Struct, frozen=True):
     slot_capabilities: SlotCapabilities | None = msgspec.field(default=None, name="slot")
     slot_number: int = 0
     can_disable_in_band_presence: bool = msgspec.field(default=False, name="in_band_disable")  # §7.5.3.22
+    # When the last lease opened, in-band presence was disabled, and the pins did not show a card whose link was up.
+    pins_miss_card: bool | msgspec.UnsetType = msgspec.UNSET
     vectors: InterruptVectors = InterruptVectors()
     supports_flr: bool = msgspec.field(default=False, name="flr")
     link_active_reporting: bool = False

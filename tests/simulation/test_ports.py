@@ -168,3 +168,16 @@ async def test_p3_the_removal_grace_also_holds_when_the_services_end(how):
         assert await measure_removal(rig, device, 60) > 19
         if how == "stop":
             await stop
+
+
+@pytest.mark.parametrize("mode", [Mode.OWN, Mode.GUARD, Mode.PROTECT])
+@pytest.mark.parametrize("driver", ["igb", "nvme"])
+async def test_p3_a_reset_ignores_an_old_change_of_pins_that_never_show_the_card(mode, driver):
+    own = port(3, dpc=True, slot={"number": 3, **SLOTS["dead pins"]}, link={"training_s": 0.3})
+    async with start_rig(Seat(own + card(3, driver) + port(4, slot={"number": 4}) + card(4)), mode) as rig:
+        if mode is not Mode.GUARD:
+            rig.stack.kill("hotplug", signal.SIGSTOP)
+        slot_port = rig.port.function
+        slot_port.set_register(r.SLOT_STATUS, slot_port.get_register(r.SLOT_STATUS) | r.SlotStatus.PRESENCE_CHANGED)
+        code, output, errors = await rig.stack.run_cli("reset", CARD, "--method", "bus", "--yes")
+        assert (code, rig.card_works) == (0, True), output + errors

@@ -16,6 +16,7 @@ from holdfast.shared.pcie.registers import (
     COMMAND,
     Command,
 )
+from holdfast.shared.protocol.config_access import read_port_view
 from holdfast.shared.protocol.fabric import Open, Priority, SavedRegister, Scope
 
 from .refresh import list_unknown_functions, merge_enumeration, persist_snapshots, rescan_functions
@@ -38,7 +39,10 @@ async def scan_before_hold(state: FabricState, request: Open) -> FabricState:
 async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Address) -> FabricState:
     """Snapshot a subtree as its drivers have configured it by now, so that a reset restores exactly that."""
     may_reset = request.scope is not Scope.NO_MASK or request.priority is Priority.USER
-    if not (state.topology.has_kernel and may_reset):
+    if not may_reset:
+        return state
+    state = await _note_pins_that_miss_their_card(state, port)
+    if not state.topology.has_kernel:
         return state
     subtree = {function.address: function for function in state.topology.subtree(port)}
     enumeration = await EnumerateFunctions(port)
@@ -55,6 +59,22 @@ async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Add
     functions = tuple(subtree.values())
     snapshots = merge_enumeration(state, tuple(discovered), frozenset(subtree), functions, enumeration.snapshots)
     return await persist_snapshots(state, functions, snapshots)
+
+
+async def _note_pins_that_miss_their_card(state: FabricState, port: Address) -> FabricState:
+    """Record the slots whose declared pins do not show a card that has a link.
+
+    Once the lease has taken that link down, an old presence change would look like a pull (healthy seed 44001239).
+    """
+    for slot in (item for item in state.topology.subtree(port) if item.can_disable_in_band_presence):
+        view = await read_port_view(slot)
+        if view is None or not view.in_band_presence_disabled:
+            continue
+        snapshot = state.snapshot_of(slot.address)
+        assert snapshot is not None, "the topology is made of snapshots"
+        function = msgspec.structs.replace(slot, pins_miss_card=msgspec.UNSET if view.has_presence_pins else True)
+        state = await persist_snapshots(state, (slot,), (msgspec.structs.replace(snapshot, function=function),))
+    return state
 
 
 def memory_decode_state(registers: tuple[SavedRegister, ...]) -> tuple[int, ...]:

@@ -116,7 +116,7 @@ def _describe_card(slot: RememberedSlotState, observation: PortObservation, reco
     """Add the port's registers and this actor's memory to the observation's reading."""
     view = observation.slot_view
     lease = observation.covering_lease(observation.port.address)
-    is_reseated = slot.presence.was_reseated(view) and bool(view.presence_detected)
+    is_reseated = view.pins.show_card and view.pins.was_reseated(slot.have_pins_shown_card)
     is_added_again = bool(view.latched_changes and view.link_up and observation.is_removed_by_kernel)
     may_write = lease is None and not observation.topology.locked_down
     has_fabric_enabled_interrupt = observation.is_taken_from_pciehp and may_write
@@ -127,7 +127,7 @@ def _describe_card(slot: RememberedSlotState, observation: PortObservation, reco
         is_held_by_software=view.in_reset or view.link_disabled,
         is_hotplug_disabled=has_fabric_enabled_interrupt and not view.has_interrupt_enable,
         is_present=observation.has_card,
-        have_pins_shown_card=view.in_band_presence_disabled and slot.presence.has_shown_card,
+        have_pins_shown_card=view.in_band_presence_disabled and bool(slot.have_pins_shown_card),
         was_reseated=is_reseated or is_added_again,
         has_cleared_event=observed.has_cleared_event or slot.is_change_unconfirmed,
         recovery=recovery,

@@ -12,8 +12,8 @@ from holdfast.shared.decisions.tables import DecisionRow
 from holdfast.shared.handover.history import CardHistory
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
-from holdfast.shared.pcie import Address, PortView, timing
-from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
+from holdfast.shared.pcie import Address, timing
+from holdfast.shared.pcie.registers import SLOT_STATUS
 from holdfast.shared.protocol import LeaseRef, Refused
 from holdfast.shared.protocol.events import EventData
 from holdfast.shared.protocol.fabric import Operation, Precondition
@@ -42,31 +42,6 @@ class PowerFaultState(StrEnum):
     PERSISTENT = "lasts"  # reported; its interrupt is disabled, or it would block all others (CVE-2021-47617)
 
 
-class OutOfBandPresence(msgspec.Struct, frozen=True):
-    """Decides whether a latched presence change is real (P4), which only out-of-band presence can show."""
-
-    was_absent: bool = False  # the presence pins last showed no card
-    has_shown_card: bool = False  # they last showed one, and in-band presence was disabled
-
-    def with_current_presence(self, view: PortView) -> OutOfBandPresence:
-        """Return the state with the current presence, unless a presence change is latched."""
-        if view.register_value(SLOT_STATUS) & SlotStatus.PRESENCE_CHANGED:
-            return self
-        is_present = bool(view.presence_detected)
-        return OutOfBandPresence(
-            was_absent=not is_present, has_shown_card=is_present and view.in_band_presence_disabled
-        )
-
-    def was_reseated(self, view: PortView) -> bool:
-        """Return whether a card was removed or inserted, even if the same card responds now.
-
-        The pins may be slower than the link. If they last showed no card, then the change by which they show the card
-        that was just enabled does not count.
-        """
-        changed = bool(view.register_value(SLOT_STATUS) & SlotStatus.PRESENCE_CHANGED)
-        return view.has_presence_pins and changed and not (self.was_absent and view.presence_detected)
-
-
 class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
     """The state kept for a slot; everything else is read at each reconcile (P9). Times are loop times."""
 
@@ -88,7 +63,7 @@ class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
     suspected_removal: SlotAction | None = None  # acted on if it persists ...
     confirm_removal_at: float = 0.0  # ... until this time
     is_change_unconfirmed: bool = False  # a change bit was cleared, and not every function has responded since
-    presence: OutOfBandPresence = OutOfBandPresence()
+    have_pins_shown_card: bool | None = None  # see `PinReading.find_shown_card`
     unconfirmed_enables: int = 0  # enable bits that were written but not yet read back as set
     mrl_change_pending: bool = False  # MRL Sensor Changed was cleared but not yet published
     fault: PowerFaultState = PowerFaultState.NONE

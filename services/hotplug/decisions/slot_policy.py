@@ -104,9 +104,10 @@ def evaluate_slot(
     port = observation.port.address
     lease = observation.covering_lease(port)
     slot = _follow_user_reset(slot, observation)
-    presence = slot.presence
+    pins = observation.slot_view.pins
+    have_pins_shown_card = slot.have_pins_shown_card
     if not observation.is_unresponsive:
-        presence = presence.with_current_presence(observation.slot_view)
+        have_pins_shown_card = pins.find_shown_card(have_pins_shown_card)
     latched = bool(observation.slot_view.latched_changes)
     conditions = SlotConditions(
         quarantined=observation.covering_quarantine(port) is not None,
@@ -123,13 +124,13 @@ def evaluate_slot(
         is_late_link_event=observation.is_switched_off
         and observation.slot_view.latched_changes == SlotStatus.LINK_STATE_CHANGED,
         identity=observation.compare_with_registry(
-            reseated=presence.was_reseated(observation.slot_view), changed=latched or slot.is_change_unconfirmed
+            reseated=pins.was_reseated(have_pins_shown_card), changed=latched or slot.is_change_unconfirmed
         ),
     )
     row = SLOT_ACTION_TABLE.evaluate(conditions)
     slot = slot.with_fields(
         covering_lease=None if lease is None else lease.ref,
-        presence=presence,
+        have_pins_shown_card=have_pins_shown_card,
         suspected_removal=slot.suspected_removal if slot.suspected_removal is row.result else None,
     )
     return SlotDecisionInputs(slot, observation, row, requests, now, delays)

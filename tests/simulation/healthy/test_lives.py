@@ -61,6 +61,7 @@ SEEDS_WITH_TRAITS = {
     "link that bounces between two recoveries while the kernel service is frozen": 17002139,
     "driver's reset just before the bind of pciehp": 18001293,
     "reset that preempts a slot operation after a driver has moved a BAR": 18001412,
+    "reset with an old change of pins that never show the card": 44001239,
 }
 
 

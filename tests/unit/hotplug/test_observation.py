@@ -8,7 +8,6 @@ import pytest
 from holdfast.services.hotplug.decisions.managed import RegistryView
 from holdfast.services.hotplug.decisions.observation import PortObservation
 from holdfast.services.hotplug.decisions.observing import ReadPortGroups, observe_port
-from holdfast.services.hotplug.decisions.slot import OutOfBandPresence
 from holdfast.services.hotplug.decisions.slot_tables import IdentityMatch
 from holdfast.shared.pcie import NO_ANSWER, Address, IdentityField, PortView, RegisterValue, Topology
 from holdfast.shared.pcie import registers as r
@@ -173,12 +172,12 @@ PRESENT, CHANGED = int(r.SlotStatus.PRESENCE), int(r.SlotStatus.PRESENCE_CHANGED
 
 def reseated(*statuses: int, out_of_band: bool = True) -> bool:
     """Feed these values of Slot Status in order, and return whether the last one shows a reseat."""
-    pins = OutOfBandPresence()
+    has_shown_card = None
     for status in statuses:
         control = int(r.SlotControl.IN_BAND_PRESENCE_DISABLE) if out_of_band else 0
         view = PortView(ROOT, {r.SLOT_STATUS: status, r.SLOT_CONTROL: control})
-        pins = pins.with_current_presence(view)
-    return pins.was_reseated(view)
+        has_shown_card = view.pins.find_shown_card(has_shown_card)
+    return view.pins.was_reseated(has_shown_card)
 
 
 def test_p4_presence_change_alone_counts_only_if_out_of_band() -> None:
@@ -192,7 +191,7 @@ def test_p4_presence_change_alone_counts_only_if_out_of_band() -> None:
     [
         ((0, PRESENT | CHANGED), False),  # the pins are slower than the link
         ((0, PRESENT | CHANGED, PRESENT | CHANGED), False),  # not cleared yet
-        ((0, CHANGED), True),  # it was there, and is gone again
+        ((0, CHANGED), False),  # they have never shown the card
         ((0, PRESENT | CHANGED, PRESENT, PRESENT | CHANGED), True),
         ((PRESENT, PRESENT | CHANGED), True),
     ],

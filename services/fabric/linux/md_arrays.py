@@ -29,6 +29,11 @@ def read_members(disk: Path) -> tuple[frozenset[str], frozenset[str]]:
     return failed, frozenset({*spares, *_list_redundant(array, in_sync)})
 
 
+def is_inactive_array(disk: Path) -> bool:
+    """Return whether a block device is an md array that has not started. md refuses to fail a member of it."""
+    return read_text(disk / "md/array_state") == "inactive"
+
+
 def _list_redundant(array: Path, in_sync: set[str]) -> set[str]:
     """Return the members whose data the others have. md learns of a dead drive only from its next I/O."""
     level = read_text(array / "level") if len(in_sync) > 1 else None

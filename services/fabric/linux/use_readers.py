@@ -22,7 +22,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import UseKind
 
 from .interface_settings import describe_interface_settings, describe_virtual_functions
-from .md_arrays import list_degraded_arrays, read_array_uuid, read_members
+from .md_arrays import is_inactive_array, list_degraded_arrays, read_array_uuid, read_members
 from .uses import BlockDevice, DeviceInUse, HostUses, Mount, functions_of_disks
 
 _OCTAL_ESCAPE_REGEX: Final = re.compile(r"\\([0-7]{3})")  # proc(5): a space in a path is \040
@@ -176,6 +176,7 @@ def read_disks(root: Path) -> Iterator[tuple[str, BlockDevice]]:
                 backing_devices=frozenset((*below, *whole)) - failed,
                 failed_members=failed,
                 redundant_members=redundant,
+                is_inactive_array=bool(below) and is_inactive_array(path),
                 is_volume=bool(below),
                 backing_file=file,
             ),

@@ -66,6 +66,13 @@ async def test_a_member_with_external_metadata_only_has_to_be_failed(tree):
     assert not await find_uses(tree)
 
 
+async def test_an_array_that_has_not_started_is_stopped_because_md_cannot_fail_its_member(tree):
+    add_array(tree, 0, "", "spare")
+    tree.file("sys/devices/virtual/block/md0/md/array_state", "inactive")
+    message = find_in_use_refusal(await find_uses(tree), (), ROOT).message
+    assert message.endswith("Stop using it first with `mdadm --stop /dev/md0`, or override with --override md0")
+
+
 @pytest.mark.parametrize("root", ["259:0 / / rw - ext4 a rw", "0:27 / / rw - zfs pool rw", "0:27 / / rw - nfs4 a:/ rw"])
 async def test_no_override_is_offered_for_the_system_but_one_works(tree, root):
     set_mounts(tree, root)

@@ -17,7 +17,7 @@ from holdfast.shared.health.device_state import is_passthrough_driver, starts_on
 from holdfast.shared.pcie import Address, AddressError, Function, Identity
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.card_switch import find_card_switch
-from holdfast.shared.pcie.peers import find_peer_link
+from holdfast.shared.pcie.peers import find_link_to_lost, find_peer_link
 
 from .findings import AuditFinding
 from .losses import WHOLE_LOG
@@ -185,7 +185,19 @@ def _add_device(fault: Fault, address: Address, observation: HostObservation) ->
     fault = replace(
         fault, identity=_find_identity(address, observation), is_passed_through=is_passthrough_driver(driver)
     )
-    return locate_fault(fault, address, observation.functions.values())
+    return _add_lost_peers(locate_fault(fault, address, observation.functions.values()), address, observation)
+
+
+def _add_lost_peers(fault: Fault, address: Address, observation: HostObservation) -> Fault:
+    """Add the link to GPUs that have dropped off the bus, for which the fabric refuses a reset too."""
+    lost = {
+        function: device.identity
+        for function, device in observation.devices.items()
+        if not (device.present or device.is_dismissed or address in {function, device.port})
+        and device.outage_boot_id == observation.boot_id
+    }
+    link = None if fault.identity is None else find_link_to_lost(fault.identity, lost)
+    return fault if link is None else replace(fault, peer_link=link, has_lost_peer=True, switch=None)
 
 
 def locate_fault(fault: Fault, address: Address, functions: Iterable[Function]) -> Fault:

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Topology
 
 from .card_failures import (
     ACCEPT_ADVICE,
@@ -67,6 +67,15 @@ def update_cards(
     cards += filter(None, (_update_missing(card, evidence, boot_id) for card in missing))
     current = {*evidence.logged_names, *((name, item.address) for item in functions for name in item.names)}
     return tuple(_update_names(card, current, boot_id) for card in sorted(cards, key=lambda card: card.path))
+
+
+def list_missing_cards(remembered: Iterable[Card], topology: Topology) -> list[Card]:
+    """Return the cards that a topology lacks without an excuse. The list need not be up to date."""
+    endpoints = (item for item in topology if not item.kind.is_bridge and item.physical_function is None)
+    paths = ((topology.path_to_root(item.address)[::-1], item.identity) for item in endpoints)
+    functions = (FunctionReading(path, identity, has_driver=False, state=None) for path, identity in paths)
+    _, missing = _match(remembered, [_make_card(group[0], "") for group in _group_by_card(functions)])
+    return [card for card in missing if not card.is_excused]
 
 
 def _group_by_card(functions: Iterable[FunctionReading]) -> Iterable[list[FunctionReading]]:

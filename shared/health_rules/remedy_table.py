@@ -54,6 +54,7 @@ class Fault(msgspec.Struct, frozen=True):
     physical_function: Address | None = None
     is_passed_through: bool = False
     peer_link: PeerLink | None = None
+    has_lost_peer: bool = False  # the vendor's tool cannot reset them together
     users: str = ""  # that a reset would break, or for which the kernel waits
     stop_command: str = ""
     is_array_member: bool = False  # one of the `users` is ended by taking the drive out of its array
@@ -200,7 +201,7 @@ _ROWS: Final = (
          RemedyAction.COLD_BOOT, _VMD, "{if_broken}" + RESCAN_INSTRUCTION),
     _Row(lambda fault: fault.peer_link and fault.cause is FaultCause.SLOW_LINK,
          RemedyAction.COLD_BOOT, "{peers}", _RESEAT_COLD),
-    _Row(lambda fault: fault.peer_link and fault.cause is FaultCause.SILENT,
+    _Row(lambda fault: fault.peer_link and (fault.cause is FaultCause.SILENT or fault.has_lost_peer),
          RemedyAction.COLD_BOOT, "{peers}", _COLD_BOOT),
     _Row(lambda fault: fault.peer_link and fault.is_passed_through,
          RemedyAction.RESET_IN_VM, "it is passed through, so the host's GPU tools cannot reach it",

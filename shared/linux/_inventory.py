@@ -95,6 +95,11 @@ class InventoryFile:
             *(make_note(WHOLE_INVENTORY, INVENTORY_CHECK, note) for note in notes),
         )
 
+    def read_cards(self) -> tuple[Card, ...]:
+        """Return the stored cards, unless they are those of other hardware. Raises OSError, ValueError."""
+        stored = self._load()
+        return stored.cards if stored is not None and stored.machine == self._identify_machine() else ()
+
     def list_failed(self) -> tuple[Card, ...]:
         """Return the cards that are failed in this boot. Only before the first update does this read the file."""
         cards = self.cards

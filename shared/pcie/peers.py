@@ -1,9 +1,10 @@
 """Find the devices that a reset can disturb through something other than PCIe. Config space shows no such link."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from . import Address, Function, Identity, Topology
+from . import Address, Capabilities, Function, Identity, Topology
+from .registers import DeviceType
 
 PEERS_OVERRIDE: Final = "peers"
 NVIDIA_VENDOR: Final = 0x10DE
@@ -64,9 +65,21 @@ def find_peer_link(identity: Identity, others: Iterable[Function]) -> PeerLink |
         if has_switch or any(_may_share_nvlink(identity, item.identity) for item in linked):
             return PeerLink("NVLink", ("nvidia-smi", "--gpu-reset"), tuple(item.address for item in linked))
     twins = tuple(item.address for item in others if item.identity.device == identity.device)
-    if identity.vendor == _AMD_VENDOR and identity.class_code >> 8 in _INSTINCT_CLASSES and twins:
+    if identity.vendor == _AMD_VENDOR and may_have_peers(identity) and twins:
         return PeerLink("XGMI", ("amd-smi", "reset", "--gpureset", "--gpu", "all"), twins)
     return None
+
+
+def find_link_to_lost(identity: Identity, lost: Mapping[Address, Identity]) -> PeerLink | None:
+    """Return the link between a device and cards that have dropped off the bus. They are still on that link."""
+    functions = (Function(address, DeviceType.ENDPOINT, card, Capabilities()) for address, card in lost.items())
+    return find_peer_link(identity, functions)
+
+
+def may_have_peers(identity: Identity) -> bool:
+    """Return False for a device that `find_peer_link` never links to another."""
+    is_instinct = identity.vendor == _AMD_VENDOR and identity.class_code >> 8 in _INSTINCT_CLASSES
+    return is_instinct or (identity.vendor == NVIDIA_VENDOR and _is_gpu_or_nvswitch(identity))
 
 
 def _is_gpu_or_nvswitch(identity: Identity) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.handover.slot_choice import SlotChoice
+from holdfast.shared.health_rules.cards import Card
 from holdfast.shared.pcie import Address, Function, Identity, Incarnation, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 from holdfast.shared.recovery.injection import AerError
@@ -147,6 +148,9 @@ class NoKernel:
 
     def read_binding(self, function: Address) -> int:
         return 0
+
+    async def read_remembered_cards(self) -> tuple[Card, ...]:
+        return ()
 
     async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
         return {}

@@ -9,10 +9,12 @@ from typing import Final
 import msgspec
 import structlog
 
+from holdfast.shared.health_rules.cards import Card
 from holdfast.shared.linux import (
     BlockingCallRunner,
     CallTimeoutError,
     HostUnreadableError,
+    InventoryFile,
     PciSysfs,
 )
 from holdfast.shared.pcie import Address
@@ -28,6 +30,7 @@ from .use_readers import find_former_members, read_device_names, read_host_uses
 from .uses import DeviceInUse, list_uses
 
 _SUPERBLOCK_TIMEOUT_S: Final = 6.0
+_INVENTORY_TIMEOUT_S: Final = 1.0  # its disk may be failing, and the caller holds a lock
 
 _log = structlog.get_logger()
 
@@ -38,7 +41,9 @@ class UseFinder:
     def __init__(self, files: PciSysfs, inspector: SlotInspector, ledger: Path) -> None:
         self.claims: Final = DiskClaimProbe(files.root)
         self.open_files: Final = OpenFileScanner(files.root)
-        self.system_disks: Final = SystemDisks(files, files.root / ledger.absolute().relative_to("/"))
+        ledger = files.root / ledger.absolute().relative_to("/")
+        self.system_disks: Final = SystemDisks(files, ledger)
+        self._inventory = InventoryFile(ledger, files.root / "sys", boot_id="")  # it is only read here
         self._files = files
         self._inspector = inspector
         self._nvidia = NvidiaReader(files)
@@ -90,6 +95,14 @@ class UseFinder:
         except (CallTimeoutError, HostUnreadableError) as error:
             _log.warning("cannot read the md superblocks", why=str(error))
             return {}
+
+    async def read_remembered_cards(self) -> tuple[Card, ...]:
+        """Return the host's list of cards; none if it cannot be read, which the host's health reports."""
+        try:
+            return await self._disk_reads.run("cards", self._inventory.read_cards, timeout_s=_INVENTORY_TIMEOUT_S)
+        except (CallTimeoutError, OSError, ValueError) as error:
+            _log.warning("cannot read the list of cards", why=str(error))
+            return ()
 
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return the functions of each interface, disk and GPU name; none if sysfs cannot be read."""

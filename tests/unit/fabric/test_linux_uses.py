@@ -8,7 +8,12 @@ from pathlib import Path
 import pytest
 
 from holdfast.services.fabric.linux import disk_claims
+from holdfast.services.fabric.linux.kernel import LinuxKernel
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
+from holdfast.shared.health_rules.cards import Evidence
+from holdfast.shared.health_rules.device_states import FunctionReading
+from holdfast.shared.linux import InventoryFile, PciSysfs
+from holdfast.shared.pcie import Identity
 from holdfast.shared.protocol.fabric import Mode, Use, UseKind
 from holdfast.shared.runtime import timeouts
 
@@ -234,3 +239,15 @@ async def test_a_name_is_a_setting_unless_udev_or_the_kernel_would_choose_it(tre
     tree.link(f"sys/class/net/{name}", tree.root / directory)
     use = (CARD, UseKind.SETTINGS, name, f"{name} has a name that was set by hand")
     assert await find_uses(tree, CARD) == [use] * is_lost
+
+
+async def test_the_fabric_reads_the_list_of_cards_beside_its_ledger(tree: LinuxTree) -> None:
+    ledger = tree.file("state/ledger")
+    kernel = LinuxKernel(PciSysfs(tree.root), {}, ledger=Path("/state/ledger"))
+    gpu = FunctionReading((ROOT, CARD), Identity(0x10DE, 0x2330, 0x030200, 0, 0), has_driver=True, state=None)
+    InventoryFile(ledger, tree.root / "sys", "boot").update([gpu], Evidence(reporter="kernel"))
+    assert [card.address for card in await kernel.read_remembered_cards()] == [CARD]
+    tree.file("sys/class/dmi/id/product_uuid", "another machine")
+    assert not await kernel.read_remembered_cards()
+    ledger.with_name("cards.json").write_text("{")
+    assert not await kernel.read_remembered_cards()

@@ -540,6 +540,10 @@ class SimulatedKernel:
         """Refuse the error."""
         return f"the simulated kernel cannot inject an error at {error.function}"
 
+    async def read_remembered_cards(self) -> tuple[Card, ...]:
+        """Return the list that the kernel service has stored."""
+        return self.cards
+
     async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
         """Return none: the model has no arrays."""
         del functions

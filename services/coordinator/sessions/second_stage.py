@@ -32,7 +32,7 @@ class SecondStageSession(LeaseSession):
             await self.call_drivers(DriverStep.UNBIND, failed, ChannelState.FROZEN)
             has_failed = Vote.DISCONNECT in self.votes_in_step(DriverStep.UNBIND).values()
             unbound = not (has_failed or self.journal.record.details.timed_out_drivers)
-            if unbound and is_bus_reset_safe(self.port, self.topology, failed):
+            if unbound and is_bus_reset_safe(self.port, self.topology, failed) and await self.complete_mask():
                 await self.request_reset((self.port,), ResetMethod.BUS)
         verified = await self.roll_forward()
         await self.begin_step(Step.RESUME)

@@ -126,7 +126,7 @@ GATE_TABLE: Final = DecisionTable[GateConditions, Ruling](
     DecisionRow("G18", when(risk=RiskKind.OTHER_HALF, operation=_ALL - _RESET - _POWER_OFF),
         Ruling.ALLOW, "it cuts no power"),
     DecisionRow("G19", when(risk=RiskKind.DRIVER_RESETS, operation=_ALL - _HOLD - _RESET),
-        Ruling.ALLOW, "it does not unbind pciehp"),
+        Ruling.ALLOW, "it does not unbind pciehp, or unbinds such a driver first"),
     DecisionRow("G20", when(risk=RiskKind.VIRTUAL_CHANNELS, operation=_ALL - _RESETS),
         Ruling.ALLOW, "the channels are restored at least as well as without Holdfast"),
     DecisionRow("G21", when(risk=RiskKind.SURPRISE_DOWN, operation=_ALL - _HOLD - _RESET),

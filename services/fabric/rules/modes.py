@@ -53,7 +53,7 @@ async def find_watchdog_refusal(state: FabricState, port: Address, reason: Reaso
 
 
 def find_second_stage_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
-    """Refuse a second stage whose kernel lease has ended, or whose reset would make pciehp remove a card."""
+    """Refuse a second stage whose kernel lease has ended. Its own lease masks the slots that pciehp has."""
     if request.kernel_lease is None:
         return None
     topology = state.topology
@@ -62,8 +62,6 @@ def find_second_stage_refusal(state: FabricState, request: Open, port: Address) 
         return make_refusal(Reason.POLICY, "a second-stage recovery runs only in mode protect")
     if failed is None or (failed.lease.role, failed.lease.port) != (Role.KERNEL, port):
         return make_refusal(Reason.UNKNOWN_LEASE, f"{request.kernel_lease} is not an open kernel lease on {port}")
-    if not all(topology.control(slot.address).hotplug is Owner.HOLDFAST for slot in topology.hotplug_slots(port)):
-        return make_refusal(Reason.POLICY, f"Holdfast does not control every hotplug slot at and below {port}")
     return None
 
 

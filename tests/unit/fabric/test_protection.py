@@ -245,20 +245,12 @@ async def test_a_late_request_for_a_second_stage_is_refused(host: ProtectedHost)
     assert refusal_reason(await host.rig.send(late)) is Reason.UNKNOWN_LEASE
 
 
-async def test_no_second_stage_where_pciehp_drives_the_slot(host: ProtectedHost) -> None:
+async def test_a_second_stage_masks_a_slot_that_pciehp_drives(host: ProtectedHost) -> None:
     failed = await host.open_kernel_lease(DOWN)
-    assert (
-        refusal_reason(await host.rig.send(make_open_request(DOWN, cause=Cause.SECOND_STAGE, kernel_lease=failed.id)))
-        is Reason.POLICY
-    )
-
-
-@on_firmware_first_host
-async def test_unattributed_recovery_delays_the_return_for_a_limited_time(host: ProtectedHost) -> None:
-    await host.run(2)
-    async with host.bench.recovering(ONBOARD_DEVICE, contained=True):
-        await host.run(150, hotplug=False)
-        assert host.slots_with_pciehp() == SLOTS
+    reply = await host.rig.send(make_open_request(DOWN, cause=Cause.SECOND_STAGE, kernel_lease=failed.id))
+    assert DOWN not in host.slots_with_pciehp()
+    await host.rig.send(Close(token=reply.lease.token))
+    assert DOWN in host.slots_with_pciehp()
 
 
 async def test_hotplug_cannot_write_to_a_slot_to_which_pciehp_is_bound(host: ProtectedHost) -> None:

@@ -8,11 +8,12 @@ from typing import Any, Final, cast
 from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
-from holdfast.shared.protocol.fabric import PreviewLease
+from holdfast.shared.protocol.fabric import Mode, PreviewLease
 from holdfast.shared.protocol.requests import (
     DriverCall,
     DriverReply,
     ReadDevice,
+    SlotReport,
     SlotReports,
     SlotRequest,
     SlotState,
@@ -92,7 +93,16 @@ class KernelEndpoints:
             if self._host.is_taken_from_kernel(Address.parse(token)):
                 request.leave_to_other_service()
                 return
-        await request.respond(await self._make_slot_reply(token, verb, cast("SlotRequest", request.message)))
+        message = cast("SlotRequest", request.message)
+        report = await self._read_slot_report(token)
+        if isinstance(report, Refused) or verb == "status":
+            await request.respond(report)
+        elif verb == "power_off" and (reply := await self._dismiss_lost_card(report, message)):
+            await request.respond(reply)
+        elif self._context.settings.mode is Mode.PROTECT:
+            await self._router.slot_switch.switch(report, message, request.respond, on=verb == "power_on")
+        else:
+            await request.respond(await self._refuse_power_request(report, verb, message))
 
     async def _report_all_slots(self) -> Message:
         try:
@@ -100,22 +110,28 @@ class KernelEndpoints:
         except (BusError, RefusedError) as error:
             return Refused(reason=Reason.STOPPING, message=f"cannot read the slots: {error}")
 
-    async def _make_slot_reply(self, token: str, verb: str, request: SlotRequest) -> Message:
+    async def _read_slot_report(self, token: str) -> SlotReport | Refused:
         try:
             report = await self._host.read_slot_report(Address.parse(token))
         except (AddressError, BusError, RefusedError) as error:
             return Refused(reason=Reason.UNKNOWN_PORT, message=f"cannot read {token}: {error}")
         if report is None:
             return Refused(reason=Reason.UNKNOWN_PORT, message=f"{token} is not a hotplug slot, or does not respond")
-        if verb == "status":
-            return report
-        is_off = verb == "power_off" and report.state is SlotState.OFF and not report.devices
-        if is_off and request.overrides and (refusal := await self._find_power_off_refusal(report.port, request)):
+        return self._router.slot_switch.add_progress(report)
+
+    async def _dismiss_lost_card(self, report: SlotReport, request: SlotRequest) -> SlotReport | Refused | None:
+        """Answer a power-off for which only the alarm is left to end; return None if there is more to do."""
+        if report.state is not SlotState.OFF or report.devices:
+            return None
+        if request.overrides and (refusal := await self._find_power_off_refusal(report.port, request)):
             return refusal  # it may be the wrong bay
-        if is_off:
-            with contextlib.suppress(BusError, RefusedError):  # only the alarm is left to switch off
-                if await self._host.dismiss_lost_card(report.port):
-                    return report
+        with contextlib.suppress(BusError, RefusedError):
+            if await self._host.dismiss_lost_card(report.port):
+                return report
+        return None
+
+    async def _refuse_power_request(self, report: SlotReport, verb: str, request: SlotRequest) -> Refused:
+        """Name the command that switches the slot, unless the gate would refuse that."""
         if verb == "power_off" and (refusal := await self._find_power_off_refusal(report.port, request)):
             return refusal
         if (name := self._kernel.find_slot_name(report.port)) is None:

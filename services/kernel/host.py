@@ -13,7 +13,7 @@ from holdfast.shared.health.device_state import Condition, judge_device
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
 from holdfast.shared.protocol.config_access import read_op
 from holdfast.shared.protocol.events import FOUND_AT_STARTUP, EventData, RecoveryClosed, RecoveryStarted, SlotButton
-from holdfast.shared.protocol.fabric import Verdict
+from holdfast.shared.protocol.fabric import LeaseList, Verdict
 from holdfast.shared.protocol.requests import Cause, DriverCall, SlotReport, SlotState
 from holdfast.shared.runtime import Actor, BusError
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
@@ -85,20 +85,27 @@ class KernelEventActor(Actor[KernelEvent]):
         function = self._topology.find(port)
         if function is None or not function.hotplug_capable:
             return None
-        view, lease = await self._read_port_and_lease(function)
+        view, lease_list = await self._read_port(function)
         if view is None:
             return None
+        path = self._topology.path_to_root(port)
+        lease = next((candidate.id for candidate in lease_list.leases if candidate.port in path), None)
         devices = self._devices.devices_below(function)
         state = derive_slot_state(view, self._slot_snapshot_by_port.get(port), has_devices=bool(devices)).state
         return SlotReport(port=port, slot_number=function.slot_number, state=state, devices=devices, lease=lease)
 
     async def dismiss_lost_card(self, port: Address) -> bool:
         """Stop expecting the card of a slot, unless it is still there and powered. Raises BusError, RefusedError."""
-        view, _ = await self._read_port_and_lease(slot := self._topology.get(port))
+        view, _ = await self._read_port(self._topology.get(port))
         if view is None or (view.powered and view.presence_detected):
             return False
-        await self._devices.dismiss(slot)
+        await self.dismiss_devices(port)
         return True
+
+    async def dismiss_devices(self, port: Address) -> None:
+        """Stop expecting the devices that were removed from a slot. Raises BusError."""
+        if (slot := self._topology.find(port)) is not None:
+            await self._devices.dismiss(slot)
 
     async def report_all_slots(self) -> tuple[SlotReport, ...]:
         """Read the status of every slot that the kernel drives. Raises BusError, RefusedError."""
@@ -209,7 +216,7 @@ class KernelEventActor(Actor[KernelEvent]):
         if is_blocked:
             poll = KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=address)
             self._schedule_delayed_event(address, poll, _BUSY_SLOT_POLL_S)
-        view, _ = await self._read_port_and_lease(slot)
+        view, _ = await self._read_port(slot)
         self._deadlock_guard.set_slot_leaving(address, leaving=view is not None and not view.link_up)
 
     async def _sync_after_event(self, event: KernelEvent) -> None:
@@ -303,12 +310,13 @@ class KernelEventActor(Actor[KernelEvent]):
     async def _reconcile_slot(self, port: Function, why: str, *, link_down_logged: bool = False) -> None:
         """Publish a slot's changes, and keep polling while the kernel is working on it."""
         removal_blocked = self._deadlock_guard.guard_removal_in_progress(port.address)
-        view, _ = await self._read_port_and_lease(port)
+        view, lease_list = await self._read_port(port)
         if view is None:  # a port that does not respond may never show the end of an operation
             self._leases.set_slot_operation(port.address, in_progress=removal_blocked)
             return
         previous = self._slot_snapshot_by_port.get(port.address)
-        current = derive_slot_state(view, previous, has_devices=bool(self._devices.devices_below(port)))
+        has_devices = bool(self._devices.devices_below(port))
+        current = derive_slot_state(view, previous, has_devices=has_devices)
         for event_data in slot_change_events(view, previous, current, why, link_down_logged=link_down_logged):
             self._context.events.publish(event_data, port.address)
         self._slot_snapshot_by_port[port.address] = current
@@ -316,6 +324,9 @@ class KernelEventActor(Actor[KernelEvent]):
             port.address,
             leaving=view.is_card_apparently_absent or not current.link_up or current.state in POWERING_OFF_STATES,
         )
+        is_used_again = view.powered and (has_devices or view.is_card_apparently_absent)
+        if port.address in lease_list.switched_off and is_used_again and not lease_list.leases:
+            self._leases.clear_switched_off(port.address)
         in_progress = removal_blocked or current.state not in STEADY_STATES
         self._leases.set_slot_operation(port.address, in_progress=in_progress)
         if in_progress:
@@ -327,15 +338,13 @@ class KernelEventActor(Actor[KernelEvent]):
                 _BUSY_SLOT_POLL_S,
             )
 
-    async def _read_port_and_lease(self, port: Function) -> tuple[PortView | None, str | None]:
-        """Return the port's registers (None if it does not respond) and the id of the lease that covers it."""
+    async def _read_port(self, port: Function) -> tuple[PortView | None, LeaseList]:
+        """Return the port's registers (None if it does not respond) and the leases that concern it."""
         registers = port_view_registers(port)
         values, lease_list = await self._fabric.read_port_state(
             port.address, [read_op(port, register) for register in registers]
         )
-        path = self._topology.path_to_root(port.address)
-        lease = next((candidate.id for candidate in lease_list.leases if candidate.port in path), None)
-        return PortView.from_reads(port, registers, values), lease
+        return PortView.from_reads(port, registers, values), lease_list
 
     def _schedule_delayed_event(self, key: Hashable, event: KernelEvent, after_s: float) -> None:
         """Deliver `event` to this actor after a delay, replacing any timer with the same `key`."""

@@ -28,17 +28,17 @@ class KernelActivityLeases:
     def __init__(self, context: ServiceContext) -> None:
         self.next_close = asyncio.Event()  # set, and replaced, when this process has stopped holding a lease
         self._context = context
-        self._fabric = FabricClient(context.bus, context.host, Role.KERNEL, KERNEL_HOLDER_NAME)
+        self.fabric: Final = FabricClient(context.bus, context.host, Role.KERNEL, KERNEL_HOLDER_NAME)
         self._slot_operations: dict[Address, tuple[str, asyncio.Future[None]]] = {}  # (lease id, finished)
         self._tasks: set[asyncio.Task[None]] = set()
         self._own_lease_ids: set[str] = set()
 
     async def close_leftover_leases(self) -> None:
         """Close the leases that this process does not hold. A scan finds the kernel's current operations."""
-        for lease in (await self._fabric.list_leases()).leases:
+        for lease in (await self.fabric.list_leases()).leases:
             if lease.role is Role.KERNEL and lease.id not in self._own_lease_ids:
                 try:
-                    await self._fabric.close_lease(await self._fabric.take_over(lease.id))
+                    await self.fabric.close_lease(await self.fabric.take_over(lease.id))
                 except (RefusedError, FencedError) as error:
                     self._context.log.info("leftover lease not closed", lease=lease.id, why=str(error))
 
@@ -55,6 +55,16 @@ class KernelActivityLeases:
             start_tracked_task(self._tasks, self._track_slot_operation(command, finished))
         elif not in_progress and port in self._slot_operations:
             self._slot_operations.pop(port)[1].set_result(None)
+
+    def clear_switched_off(self, port: Address) -> None:
+        """Have the fabric forget that a slot is off on request. If that fails, the next scan repeats it."""
+        start_tracked_task(self._tasks, self._clear_switched_off(port))
+
+    async def _clear_switched_off(self, port: Address) -> None:
+        reply = await self.try_open(self.make_open_command(port, Priority.SLOT_OPERATION, Cause.SLOT_OPERATION))
+        if isinstance(reply, Opened):
+            async with self.hold(reply) as handle:
+                await self.fabric.execute(handle, (), switched_off=False)
 
     def slot_lease_id(self, port: Address) -> str | None:
         """Return the id of the lease for the kernel's current operation on a slot, or None."""
@@ -88,7 +98,7 @@ class KernelActivityLeases:
         """Request a lease. Return None if the fabric does not respond; the kernel proceeds in any case."""
         self._own_lease_ids.add(command.id)
         try:
-            reply = await self._fabric.open_lease(command)
+            reply = await self.fabric.open_lease(command)
         except BusError as error:
             self._context.log.warning(
                 "cannot open a lease for a kernel operation", port=str(command.port), why=str(error)
@@ -103,10 +113,10 @@ class KernelActivityLeases:
         """Send heartbeats while the block runs. Then close the lease, unless `handle.lost` is set."""
         handle = LeaseHandle(opened.lease)
         try:
-            async with keep_alive(self._fabric, handle):
+            async with keep_alive(self.fabric, handle):
                 yield handle
                 if not handle.lost.is_set():
-                    await self._fabric.close_lease(handle)
+                    await self.fabric.close_lease(handle)
         except (BusError, FencedError, RefusedError) as error:
             self._context.log.warning("lease not closed, it will expire", lease=handle.id, why=str(error))
         finally:

@@ -41,6 +41,7 @@ from .reader import KernelReader
 from .recovery_parser import KernelRecovery
 from .recovery_publisher import RecoveryPublisher
 from .recovery_store import RecoveryStore
+from .slot_power import SlotSwitch
 from .state_files import store_state
 
 _SOURCE_NAME: Final = "the kernel log (/dev/kmsg)"
@@ -59,6 +60,7 @@ class KernelEventRouter:
         self._leases = KernelActivityLeases(context)
         self._recoveries = recoveries = RecoveryStore(kernel)
         self.actor: Final = KernelEventActor(context, kernel, self._leases, recoveries)
+        self.slot_switch: Final = SlotSwitch(self.actor, self._leases)
         self._reader = KernelReader(kernel, self, recoveries.next_sequence)
         self._publisher = RecoveryPublisher(context, kernel, self._leases, recoveries, self._reader.catch_up)
         recoveries.failures.on_proof = self._mark_for_check

@@ -21,7 +21,14 @@ from holdfast.shared.handover.verdict import MAX_UNATTRIBUTED_WAIT_S
 from holdfast.shared.pcie import Address, Function, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.config_access import RunOperations, modify_op, read_port_view, run_operation_groups
+from holdfast.shared.protocol.config_access import (
+    RunOperations,
+    modify_op,
+    read_op,
+    read_port_view,
+    run_operation_groups,
+    run_operations,
+)
 from holdfast.shared.protocol.fabric import HandOver, HeartbeatAck, KernelActivity, PortService, Role
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 from holdfast.shared.runtime import random_id
@@ -37,6 +44,7 @@ _MAX_RECORD_WAIT_S: Final = 10.0  # a hotplug service that has stalled confirms 
 _USUAL_DELAY_S: Final = 3.0
 _OVERDUE_AFTER_S: Final = 60.0
 _TAKEOVER_ID_BYTES: Final = 4
+_MSI_ENABLES: Final = {reg.MSI_CONTROL: reg.MsiControl.ENABLE.value, reg.MSI_X_CONTROL: reg.MSI_X_ENABLE}
 _REASON_SETTLING: Final = "its card has just changed, and is getting its drivers and names"
 _REASON_BLINKING: Final = "pciehp is powering it on or off"
 _REASON_BUSY: Final = "a lease or a kernel operation is using it"
@@ -75,6 +83,7 @@ class SlotTakeovers:
         self._overrides = overrides
         self._id_by_slot: dict[Address, str] = {}
         self._last_interrupt_enable: dict[Address, tuple[str, int]] = {}  # by slot: its takeover and last lease then
+        self._slots_with_link_enable: set[Address] = set()  # `_enable_interrupt` has set that bit too
         self._delay_by_slot: dict[Address, TakeoverDelay] = {}
         self._started_at = asyncio.get_running_loop().time()
         self._changed_at: dict[Address, float] = {}  # by slot, in loop time
@@ -145,6 +154,7 @@ class SlotTakeovers:
         await self._enable_interrupt(port)
         fields = {
             "takeover_id": takeover_id,
+            "has_link_enable": (takeover_id is not None and port in self._slots_with_link_enable) or None,
             "watchdog_removal": self._kernel.find_watchdog_removal(port),
             "failed_recovery_age_s": self._kernel.get_failed_recovery_age(port, self._executor.state.topology),
             "kernel_reset_at": self._kernel.find_last_reset(port, self._executor.state.topology),
@@ -155,10 +165,10 @@ class SlotTakeovers:
         return {name: value for name, value in fields.items() if value is not None}
 
     async def _enable_interrupt(self, slot: Address) -> None:
-        """Set Hot-Plug Interrupt Enable after a takeover, and after each lease that may have reset the port.
+        """Set the enables of `_set_enables` after a takeover, and after each lease that may have reset the port.
 
-        No event is enabled, so no interrupt follows. A program that resets the card clears that bit first, to keep
-        pciehp away. Hotplug and the watchdog then keep away too (row K26).
+        A program that resets the card clears one of them first, to keep pciehp away. Hotplug and the watchdog then keep
+        away too (row K26).
         """
         state = self._executor.state
         port = state.topology.find(slot)
@@ -167,8 +177,13 @@ class SlotTakeovers:
         path = state.topology.path_to_root(slot)
         tokens = (lease.token for lease in state.ended_leases if lease.port in path and lease.role is not Role.HOTPLUG)
         occasion = self._id_by_slot[slot], next(tokens, 0)
-        if self._last_interrupt_enable.get(slot) != occasion and await self._executor.run_command(_set_enable(port)):
+        if self._last_interrupt_enable.get(slot) == occasion:
+            return
+        self._slots_with_link_enable.discard(slot)
+        if enables := await self._executor.run_command(_set_enables(port)):
             self._last_interrupt_enable[slot] = occasion
+            if enables & reg.SlotControl.LINK_STATE_CHANGED_ENABLE:
+                self._slots_with_link_enable.add(slot)
 
     # --- From pciehp ---
 
@@ -362,12 +377,26 @@ class SlotTakeovers:
             await self._kernel.hand_over(slot, HandOverAction.KEEP, card)
 
 
-async def _set_enable(port: Function) -> bool:
-    """Set Hot-Plug Interrupt Enable, and return whether the port has responded."""
-    if (view := await read_port_view(port)) is not None and not view.has_interrupt_enable:
-        enable = int(reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE)
-        await RunOperations((modify_op(port, reg.SLOT_CONTROL, mask=enable, value=enable),))
-    return view is not None
+async def _set_enables(port: Function) -> int:
+    """Set Hot-Plug Interrupt Enable, and return the enables that are set now; 0 if the port does not respond.
+
+    Some scripts clear only the enables of the events (test_a_script_that_masks_only_the_events_keeps_its_card), so that
+    of the link is set too. Its interrupt has no handler. That is harmless with MSI, but would leave INTx asserted.
+    """
+    if (view := await read_port_view(port)) is None:
+        return 0
+    enables = int(reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE)
+    if port.link_active_reporting and await _uses_msi(port):
+        enables |= reg.SlotControl.LINK_STATE_CHANGED_ENABLE.value
+    if enables & ~view.register_value(reg.SLOT_CONTROL):
+        await RunOperations((modify_op(port, reg.SLOT_CONTROL, mask=enables, value=enables),))
+    return enables
+
+
+async def _uses_msi(port: Function) -> bool:
+    bits = {register: bit for register, bit in _MSI_ENABLES.items() if port.has_register(register)}
+    values = await run_operations(read_op(port, register) for register in bits)
+    return any(is_answered(value) and value & bit for value, bit in zip(values, bits.values(), strict=True))
 
 
 async def _is_card_switched_on(card: Collection[Function], topology: Topology) -> bool:

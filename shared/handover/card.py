@@ -44,7 +44,7 @@ def read_card(
         is_link_up=registers.is_link_up,
         is_held_down=is_held_down,
         is_held_by_software=is_held_by_software,
-        is_hotplug_disabled=slot.had_interrupt_enable and not registers.has_interrupt_enable,
+        is_hotplug_disabled=bool(slot.fabric_enables & ~registers.control),
         has_presence_event=registers.has_presence_event,
         is_present=registers.has_card,
         have_pins_shown_card=registers.declares_pins and bool(slot.have_pins_shown_card),

@@ -122,7 +122,7 @@ class CardReading(NamedTuple):
     recovery_id: str = ""  # the lease of the running recovery, if the observer knows it
     kind: CardKind = CardKind.DISK
     is_held_by_software: bool = False  # by a bus reset or Link Disable
-    # The fabric sets Hot-Plug Interrupt Enable, and another program has cleared it. pciehp would ignore the slot now.
+    # Another program has cleared an enable that the fabric has set in Slot Control. pciehp would ignore the slot now.
     is_hotplug_disabled: bool = False
     has_presence_event: bool = False  # Presence Detect Changed is latched
     drives: DrivePlace = DrivePlace.NONE  # only the watchdog knows that

@@ -18,7 +18,7 @@ _SUBTRACTIVE_BRIDGE: Final = 0x060401
 
 # --- Slots ---
 
-_SLOT_ENABLES: Final = 0x103F  # in Slot Control: those of all events, and of the interrupt
+_SLOT_ENABLES: Final = 0x003F  # in Slot Control: those of the interrupt, and of all events but that of the link
 
 
 def _has_hotplug_driver(view: FunctionView) -> bool:

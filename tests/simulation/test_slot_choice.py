@@ -10,7 +10,7 @@ import pytest
 from holdfast.shared.handover.slot_choice import SLOT_CHOICE_TABLE
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
-from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.fabric import Mode, Use, UseKind
 from tests.simulated import simulated
 from tests.simulation.holds.host import start_host
 from tests.simulation.holds.shapes import Shape
@@ -143,6 +143,26 @@ async def test_a_new_kernel_keeps_the_card_of_a_slot_that_stays_with_pciehp(kind
         assert "device kept" in (await host.run("history")).output
 
 
+# --- A script that resets its card ---
+
+
+@pytest.mark.parametrize("enables", [0x1008, 0x0020], ids=["events", "interrupt"])
+@pytest.mark.parametrize(("kind", "options"), [(NIC, {}), (DRIVE, {}), (DRIVE, {"protects_drives": True})])
+async def test_a_script_that_masks_only_the_events_keeps_its_card(kind, options, enables):
+    async with host_with(kind, **options) as host:
+        devices, at = host.devices, Address.parse(PORT)
+        before = devices.read_register(at, r.SLOT_CONTROL)
+        devices.modify_register(at, r.SLOT_CONTROL, enables, 0)
+        await reset_as_a_driver(host)
+        devices.write_register(at, r.SLOT_STATUS, 0x108)
+        devices.modify_register(at, r.SLOT_CONTROL, enables, before & enables)
+        await asyncio.sleep(10)
+        assert not host.list_readded()
+        host.inject("remove", PORT)
+        await asyncio.sleep(2)
+        assert host.list_readded() == {CARD}
+
+
 # --- A drive that is swapped during a containment ---
 
 
@@ -190,3 +210,53 @@ async def test_a_slot_changes_hands_only_when_it_is_idle():
         set_dpc(host, enabled=True)
         await asyncio.sleep(35)
         assert (is_protected(host), host.list_readded()) == (True, set())
+
+
+# --- What a slot that stays with pciehp keeps ---
+
+
+@pytest.mark.parametrize("driver", ["vendor", "mlx5_core"])
+async def test_a_card_without_error_handlers_gets_its_second_stage(driver):
+    async with host_with(DRIVE, driver={"name": driver, "callbacks": False}, **NEW_KERNEL) as host:
+        unbind = host.kernel.slots[Address.parse(PORT)].unbind
+        drivers_at_unbind = []
+
+        async def record_unbind():
+            drivers_at_unbind.append(host.device(CARD).driver)
+            await unbind()
+
+        host.kernel.slots[Address.parse(PORT)].unbind = record_unbind
+        await contain(host)
+        await asyncio.sleep(20)
+        assert "second-stage recovery" in (await host.run("history")).output
+        assert drivers_at_unbind == [None if driver == "mlx5_core" else driver]  # that driver can reset its slot
+        assert not is_protected(host)
+        await host.assert_all_is_well()
+
+
+@pytest.mark.parametrize("slot", [IN_BAND, {"number": 1, "power_controller": True}], ids=["plain", "powered"])
+async def test_a_drive_is_replaced_as_the_manual_says(slot):
+    async with host_with(DRIVE, slot=slot) as host:
+        assert (await host.run("power", "off", PORT, "--dry-run")).exit_code == 0
+        code, output = await host.run("power", "off", PORT, "--yes")
+        assert (code, host.device(CARD)) == (0, None), output
+        await asyncio.sleep(70)
+        assert (host.device(CARD), await host.list_problems()) == (None, [])
+        host.inject("remove", PORT)
+        await asyncio.sleep(5)
+        host.inject("insert", PORT)
+        code, output = await host.run("power", "on", PORT)
+        assert code == 0, output
+        await host.assert_all_is_well()
+        assert not (await host.connect().leases()).switched_off
+        assert not is_protected(host)
+
+
+async def test_a_drive_in_use_is_not_switched_off():
+    async with host_with(DRIVE) as host:
+        host.kernel.uses.append(Use(function=Address.parse(CARD), kind=UseKind.MOUNTED, name="/data"))
+        assert (await host.run("power", "off", PORT, "--yes")).exit_code == 3
+        assert not host.list_readded()
+        assert (await host.run("power", "off", PORT, "--yes", "--override", "/data")).exit_code == 0
+        assert (await host.run("power", "on", PORT)).exit_code == 0
+        assert host.device(CARD).driver == "nvme"

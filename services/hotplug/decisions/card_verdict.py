@@ -19,6 +19,7 @@ from holdfast.shared.handover.verdict import (
     Ruling,
     WaitConditions,
 )
+from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import KernelActivity, Role
 from holdfast.shared.protocol.requests import Cause
 
@@ -120,12 +121,14 @@ def _describe_card(slot: RememberedSlotState, observation: PortObservation, reco
     is_added_again = bool(view.latched_changes and view.link_up and observation.is_removed_by_kernel)
     may_write = lease is None and not observation.topology.locked_down
     has_fabric_enabled_interrupt = observation.is_taken_from_pciehp and may_write
+    has_link_enable = view.register_value(reg.SLOT_CONTROL) & reg.SlotControl.LINK_STATE_CHANGED_ENABLE
+    lacks_enable = not view.has_interrupt_enable or bool(observation.lease_list.has_link_enable and not has_link_enable)
     observed = observation.slot_reading
     reading = observed._replace(
         is_link_up=view.link_up,
         is_held_down=bool(observation.held_down_reasons),
         is_held_by_software=view.in_reset or view.link_disabled,
-        is_hotplug_disabled=has_fabric_enabled_interrupt and not view.has_interrupt_enable,
+        is_hotplug_disabled=has_fabric_enabled_interrupt and lacks_enable,
         is_present=observation.has_card,
         have_pins_shown_card=view.in_band_presence_disabled and bool(slot.have_pins_shown_card),
         was_reseated=is_reseated or is_added_again,

@@ -117,7 +117,7 @@ class SlotWatch:
             self._ports_seen_with_link.discard(port)
             history = history.after_link_up()
         if port in orders.recovering:
-            slot.had_interrupt_enable = False  # the recovery may reset the port
+            slot.fabric_enables = 0  # the recovery may reset the port
         has_disk = self._may_carry_disk(slot)
         is_fabric_late = orders.is_fabric_late(self._clock())
         are_services_late = is_fabric_late or orders.is_hotplug_late

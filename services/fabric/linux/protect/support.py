@@ -10,7 +10,11 @@ from holdfast.services.fabric.hardware.port_support import make_port_support
 from holdfast.services.fabric.linux.config_space import read_config
 from holdfast.services.fabric.linux.driver_modules import DriverModules
 from holdfast.services.fabric.linux.interface_names import find_naming_obstacle
-from holdfast.services.fabric.linux.native_control import find_blocking_parameter, find_own_mode_obstacle
+from holdfast.services.fabric.linux.native_control import (
+    find_blocking_parameter,
+    find_own_mode_obstacle,
+    may_firmware_have,
+)
 from holdfast.services.fabric.linux.port_services import available_services, read_services
 from holdfast.shared.handover.disks import has_block_device
 from holdfast.shared.handover.protect_risks import (
@@ -247,7 +251,7 @@ def _waits_for_dpc(files: PciSysfs) -> bool | None:
     version = tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
     if version < (5, 14):
         return None  # distributions have backported the wait
-    if "\nCONFIG_PCIE_EDR=y" in config or not (files.root / "sys/firmware/acpi").exists():
+    if "\nCONFIG_PCIE_EDR=y" in config or not may_firmware_have(files, "acpi"):
         return True
     parameters = (read_text(files.root / "proc/cmdline") or "").split()
     is_forced = "pcie_ports=native" in parameters or "pcie_ports=dpc-native" in parameters

@@ -11,7 +11,8 @@ In mode protect only pciehp is taken, and `protection` chooses and returns the s
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator, MutableMapping
+import contextlib
+from collections.abc import AsyncIterator, Iterable, Iterator, MutableMapping
 from typing import Final
 
 import structlog
@@ -202,7 +203,21 @@ class PortOwnershipReconciler:
     async def _watch_suspends(self, hardware_available: asyncio.Event) -> None:
         await hardware_available.wait()
         if self._executor.state.mode is Mode.PROTECT:
-            await self._executor.kernel.watch_suspends(self.protection.lending_all_slots)
+            await self._executor.kernel.watch_suspends(self._preparing_suspend)
+
+    @contextlib.asynccontextmanager
+    async def _preparing_suspend(self) -> AsyncIterator[bool]:
+        """Yield whether the host may sleep during the block.
+
+        Waiting for a hold is useless, because systemd has frozen its tool by now, perhaps in the middle of a flash.
+        """
+        leases = (lease_state.lease for lease_state in self._executor.state.leases)
+        if held := [str(lease.port) for lease in leases if lease.priority is Priority.HOLD]:
+            _log.warning("refused a suspend of the host", ports=held, why="a hold is open; try again when it has ended")
+            yield False
+        else:
+            async with self.protection.lending_all_slots() as may_sleep:
+                yield may_sleep
 
     async def _renew_watchdog_periodically(self, hardware_available: asyncio.Event) -> None:
         while True:

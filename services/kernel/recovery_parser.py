@@ -66,9 +66,11 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     duration_s: float | None = None  # None unless both its start and its result are in the log
     verdicts: Mapping[Address, Verdict] = {}
     doubts: Mapping[Address, str] = {}  # for the functions without a verdict whose driver may have failed
+    failed_by_other: frozenset[Address] = frozenset()  # failed only because an overlapping recovery has
     may_need_repair: bool = False  # it may have left the card unconfigured, and nothing has happened to it since
     # Why functions did not work after a logged success; None until their drivers have been read.
     driver_failures: Mapping[Address, str] | None = None
+    dead_since: frozenset[Address] = frozenset()  # their driver has given up, in this recovery or in a later one
     sent_at_by_event: Mapping[str, datetime] = {}  # NATS has very likely stored these events
     is_published: bool = False
     trace_id: str | None = None
@@ -376,11 +378,13 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
     )
     verdicts: dict[Address, Verdict] = {}
     doubts: dict[Address, str] = {}
+    failed_by_other = set()
     for function in ended.functions:
         if function in ended.removed or function not in subtree.endpoints:
             verdicts[function] = Verdict.REMOVED
         elif function in state.failed_by_overlap.get(port, ()) and ended.cause is not Cause.DPC:
             verdicts[function] = Verdict.FAILED
+            failed_by_other |= {function} if facts.has_succeeded else set()
         elif function not in ended.added:
             has_callback = function not in state.without_callback
             left, doubt = decide_function_result(facts, subtree.drivers.get(function), has_callback=has_callback)
@@ -388,7 +392,7 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
             doubts |= {function: doubt} if doubt else {}
     if not verdicts and ended.result is Verdict.FAILED and ended.was_reset:
         verdicts[port] = Verdict.FAILED
-    return replace(ended, verdicts=verdicts, doubts=doubts)
+    return replace(ended, verdicts=verdicts, doubts=doubts, failed_by_other=frozenset(failed_by_other))
 
 
 def _with_end(state: ParserState, ended: KernelRecovery) -> ParserState:

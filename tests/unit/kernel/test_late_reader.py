@@ -15,7 +15,7 @@ from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.runtime import cancel_and_wait, wall_clock
 from tests.simulated import simulated
 
-from .rig import CARD, CONTAINED, FAILED, OTHER_CARD, PORT, RECOVERED, RECOVERY_S, recover, wait_until
+from .rig import CARD, CONTAINED, FAILED, FATAL, OTHER_CARD, PORT, RECOVERED, RECOVERY_S, recover, wait_until
 
 pytestmark = simulated()
 ONE = [(cause, result) for cause in ("dpc", "aer_fatal") for result in ("kept", "failed")]
@@ -366,3 +366,27 @@ async def test_event_that_nats_has_confirmed_late_is_not_published_again(rig):
     await rig.start_kernel_service()
     await asyncio.sleep(10)
     assert count_stored(rig) == [1, 1, 1]
+
+
+# --- Results that the log cannot assign ---
+
+
+async def test_success_that_overlaps_a_failure_has_no_verdict(protected):
+    rig = protected
+    rig.log(CONTAINED)
+    rig.log(FATAL, function=CARD)
+    rig.log(FAILED, RECOVERED)
+    await asyncio.sleep(30)
+    assert dict(list_recorded(rig)) == {"dpc": "failed", "aer_fatal": None}
+    assert (await rig.read_drivers()).failed == (CARD,)
+
+
+@pytest.mark.parametrize(("state", "verdicts"), [("live", ["kept", "kept"]), ("dead", [None, "failed"])])
+async def test_earlier_recovery_of_a_series_is_not_kept_if_the_driver_has_given_up(rig, state, verdicts):
+    (rig.add_drive() / "nvme/nvme0/state").write_text(state)
+    rig.process.send_signal(signal.SIGSTOP)
+    for _ in verdicts:
+        await recover(rig, "dpc", "kept")
+    rig.process.send_signal(signal.SIGCONT)
+    await asyncio.sleep(30)
+    assert [verdict for _, verdict in list_recorded(rig)] == verdicts

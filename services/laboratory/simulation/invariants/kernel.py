@@ -203,10 +203,6 @@ def check_recoveries_recorded(
         for port in sorted(kept - succeeded)
     )
     failures = Counter(recovery.port for recovery in kernel.recovery.finished if not recovery.succeeded)
-    # The log does not show which result is whose, so the failure of one counts for both.
-    concurrent = [recovery for recovery in kernel.recovery.finished if recovery.was_concurrent]
-    ambiguous = {recovery.port for recovery in concurrent if not recovery.succeeded}
-    failures.update(recovery.port for recovery in concurrent if recovery.succeeded and recovery.port in ambiguous)
     failed = Counter(
         event.port
         for event, closed in records

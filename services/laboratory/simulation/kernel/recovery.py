@@ -22,7 +22,6 @@ class FinishedRecovery(NamedTuple):
     port: Address
     cause: Cause
     succeeded: bool
-    was_concurrent: bool  # with another at its port
 
 
 class ErrorRecoveryModel:
@@ -98,7 +97,6 @@ class ErrorRecoveryModel:
         frozen = cause is not Cause.AER_NONFATAL
         messages = self._devices.messages
         affected = self._devices.devices_below(bridge.address)
-        was_concurrent = bridge.address in self.running
         self.running.append(bridge.address)
         self._devices.reset_at_by_bridge[bridge.address] = self._devices.messages.clock()
         for device in affected:
@@ -124,8 +122,7 @@ class ErrorRecoveryModel:
             device.was_recovered |= frozen
         messages.log(bridge.address, f"AER: device recovery {'successful' if succeeded else 'failed'}")
         self.running.remove(bridge.address)
-        was_concurrent |= bridge.address in self.running
-        self.finished.append(FinishedRecovery(bridge.address, cause, succeeded, was_concurrent))
+        self.finished.append(FinishedRecovery(bridge.address, cause, succeeded))
 
     async def _call_drivers_below(self, bridge: KernelPciDevice, step: DriverStep, *, frozen: bool = False) -> bool:
         """Call the drivers below a bridge in sequence. Return whether all of them succeeded."""

@@ -26,8 +26,9 @@ def _has_hotplug_driver(view: FunctionView) -> bool:
 
 
 def _is_hotplug_interrupt_off(view: FunctionView, control: int) -> bool:
-    is_off = not control & reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE or _may_be_protected(view, control)
-    return view.function.hotplug_capable and is_off
+    is_off = not control & reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE
+    has_no_event = _may_be_protected(view, control) and not control & reg.SlotControl.LINK_STATE_CHANGED_ENABLE
+    return view.function.hotplug_capable and (is_off or has_no_event)
 
 
 def _may_be_protected(view: FunctionView, control: int) -> bool:
@@ -35,7 +36,8 @@ def _may_be_protected(view: FunctionView, control: int) -> bool:
 
     A dump can show that only if Linux drives the port, and it reports Command Completed: pciehp enables that.
     """
-    if _has_hotplug_driver(view) or control & _SLOT_ENABLES != reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE:
+    enables = control & _SLOT_ENABLES & ~int(reg.SlotControl.LINK_STATE_CHANGED_ENABLE)  # it sets that one with MSI
+    if _has_hotplug_driver(view) or enables != reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE:
         return False
     capabilities = view.function.slot_capabilities
     reports_completion = capabilities is not None and reg.SlotCapabilities.NO_COMMAND_COMPLETED not in capabilities
@@ -76,6 +78,8 @@ def _get_missing_enables(view: FunctionView, control: int) -> int:
     expected = removal_interrupt_enables(view.function)
     if not view.is_live:
         if view.image.has_hotplug_driver is False or _is_hotplug_interrupt_off(view, control) or view.is_slot_off:
+            return 0
+        if _may_be_protected(view, control):
             return 0
         if control & reg.SlotControl.ATTENTION_BUTTON_ENABLE:
             expected &= ~reg.SlotControl.PRESENCE_CHANGED_ENABLE

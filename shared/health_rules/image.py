@@ -8,6 +8,8 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 
 PLACEHOLDER_IDS: Final = (0x0002, 0x0000)  # vendor and device ID if lspci printed only names
+# `holdfast dump` appends it to the heading of a port. The registers alone look like those of a masked slot.
+PROTECTED_MARK: Final = " (slot protected by Holdfast)"
 
 
 class ConfigImage(msgspec.Struct, frozen=True):

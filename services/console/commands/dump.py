@@ -10,6 +10,7 @@ from typing import Annotated, Final
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import Session, resolve_device
 from holdfast.shared.command.connection import session_command
+from holdfast.shared.health_rules.image import PROTECTED_MARK
 from holdfast.shared.pcie import Address, Function, format_hex_dump
 from holdfast.shared.protocol.fabric import list_reserved_functions
 from holdfast.shared.terminal.output import print_status
@@ -34,7 +35,9 @@ async def dump(
     texts = []
     for address, config in zip(addresses, await session.dump(addresses), strict=True):
         if config.strip(_ALL_ONES):
-            texts.append(format_as_lspci(address, topology.find(address), config))
+            known = topology.find(address)
+            is_protected = known is not None and known.hotplug_capable and topology.control(address).is_protected
+            texts.append(format_as_lspci(address, known, config, is_protected=is_protected))
         elif address in reserved:
             print_status(f"{address} is not read while it is held, reset or recovered; skipped")
         else:
@@ -46,7 +49,7 @@ async def dump(
     sys.stdout.write("\n".join(texts))
 
 
-def format_as_lspci(address: Address, function: Function | None, config: bytes) -> str:
+def format_as_lspci(address: Address, function: Function | None, config: bytes, *, is_protected: bool = False) -> str:
     """Format one config space as lspci does: a header line, then offsets and bytes in hexadecimal."""
     name = "no function" if function is None else str(function.identity)
-    return "\n".join((f"{address} {name}", *format_hex_dump(config), ""))
+    return "\n".join((f"{address} {name}{PROTECTED_MARK if is_protected else ''}", *format_hex_dump(config), ""))

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.files import limits
-from holdfast.shared.health_rules.image import ConfigImage, DumpError, HostDump
+from holdfast.shared.health_rules.image import PROTECTED_MARK, ConfigImage, DumpError, HostDump
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE
 from holdfast.shared.text.pasted import LEGACY_BYTES, clean_line, detect_encoding, is_cut_by_pager, is_section_rule
@@ -222,6 +222,8 @@ def _build_dump(entries: Iterable[_FunctionEntry]) -> HostDump:
             if address not in images:
                 unread[str(address)] = "the dump lists it without registers"
             continue
+        if entry.name.endswith(PROTECTED_MARK):
+            image = msgspec.structs.replace(image, has_hotplug_driver=False)
         unread.pop(str(address), None)
         if address in images:
             superseded[str(address)] = f"listed twice; ignoring the dump at line {images[address][1]}"

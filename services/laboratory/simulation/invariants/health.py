@@ -83,7 +83,9 @@ async def check_health(
     """
     reading = await read_host(session)
     addresses = list(reading.observation.views)
-    dump = HostDump(tuple(map(ConfigImage, addresses, await session.dump(addresses))))
+    topology = await session.topology()
+    has_pciehp = (False if topology.control(address).is_protected else None for address in addresses)  # as in `dump`
+    dump = HostDump(tuple(map(ConfigImage, addresses, await session.dump(addresses), has_pciehp)))
     if registry_lost:
         off = [port.function for port in reading.observation.ports if _is_off_without_records(port, reading)]
         works = {address: value for address, value in works.items() if not any(port.routes_to(address) for port in off)}
@@ -145,8 +147,6 @@ def _compare_with_dump(reading: HostReading, dump: HostDump) -> Iterator[Violati
     evaluation = reading.evaluation
     live = _select_comparable((*evaluation.findings, *(entry.finding for entry in evaluation.explained)))
     dumped = _select_comparable(evaluate(observe_dump(dump)).findings)
-    # Nor does it show that a slot is polled, and so needs no interrupt.
-    dumped -= {(str(port.function.address), "masked") for port in reading.observation.ports if port.is_protected}
     yield from (
         Violation(Harm.FALSE_RESULT, f"health: only the live host has {check} at {function}")
         for function, check in sorted(live - dumped)

@@ -13,7 +13,7 @@ from holdfast.shared.keeper.watch import HoldProcesses
 from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, HeartbeatReply, Lease, LeaseList
 
 from .executor import EffectExecutor
-from .leases.commands import answer_client_heartbeat, register_hold_client
+from .leases.commands import answer_client_heartbeat, record_exit_code, register_hold_client
 from .ledger.state import FABRIC_HOLDER_NAME
 from .rules.heartbeats import HeartbeatTracker, client_activity_key
 
@@ -29,7 +29,7 @@ class HoldClientTracker:
         self._kill_time_by_lease: dict[str, float | None] = {}
 
     async def accept_or_refuse_heartbeat(self, heartbeat: ClientHeartbeat) -> HeartbeatReply:
-        """Accept or refuse a heartbeat, and record the client's timeout. The caller must hold the lease's lock."""
+        """Accept or refuse a heartbeat, and record its timeout and exit code. The caller holds the lease's lock."""
         state = self._executor.state
         reply = answer_client_heartbeat(state, heartbeat)
         if not isinstance(reply, HeartbeatAck):
@@ -40,6 +40,9 @@ class HoldClientTracker:
             await self._executor.run_command(
                 register_hold_client(lease_state.lease, heartbeat.timeout_s, self._find_client_uid(lease_state.lease))
             )
+        if lease_state is not None and heartbeat.exit_code is not msgspec.UNSET:
+            await self._executor.run_command(record_exit_code(lease_state.lease, heartbeat.exit_code))
+            return HeartbeatAck(has_exit_code=True)
         return reply
 
     def accept_heartbeat_without_lock(self, heartbeat: ClientHeartbeat) -> bool:
@@ -50,6 +53,8 @@ class HoldClientTracker:
         if lease_state.lease.holder == FABRIC_HOLDER_NAME:  # it has expired, and its client is about to be revoked
             return False
         if isinstance(heartbeat.timeout_s, float) and heartbeat.timeout_s != lease_state.lease.client_timeout_s:
+            return False
+        if heartbeat.exit_code is not msgspec.UNSET:
             return False
         self._activity.record_heartbeat(client_activity_key(heartbeat.lease), asyncio.get_running_loop().time())
         return True

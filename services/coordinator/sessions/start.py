@@ -26,13 +26,13 @@ from holdfast.shared.protocol.fabric import (
     Scope,
     Verdict,
 )
-from holdfast.shared.protocol.records import BROKEN_BY_HOLDFAST, RecoveryRecord, RecoveryState, Step
+from holdfast.shared.protocol.records import BROKEN_BY_HOLDFAST, HELD_STEP, RecoveryRecord, RecoveryState, Step
 from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetStep
 from holdfast.shared.recovery import decide_result
 from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 
 from .enumeration import EnumerationSession
-from .hold import HELD_STEP, HoldSession
+from .hold import HoldSession
 from .journal import Journal, new_journal_record
 from .recovery import RecoverySession
 from .registry import SessionTable

@@ -32,7 +32,7 @@ and masking twice has the same effect as masking once.
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import AllocateFencingToken, PersistEntry, make_event
+from holdfast.services.fabric.ledger.effects import AllocateFencingToken, PersistEntry, make_event, record_event
 from holdfast.services.fabric.ledger.entries import (
     ClientRegistered,
     ClientRevoked,
@@ -42,7 +42,7 @@ from holdfast.services.fabric.ledger.entries import (
 from holdfast.services.fabric.ledger.state import EndedLease, FabricState, OpenLeaseState
 from holdfast.services.fabric.rules import cleanup
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.events import LeaseTakenOver
+from holdfast.shared.protocol.events import LeaseTakenOver, RecoveryProgress
 from holdfast.shared.protocol.fabric import (
     ClientHeartbeat,
     HeartbeatAck,
@@ -55,6 +55,7 @@ from holdfast.shared.protocol.fabric import (
     TakeOver,
     TakeOverReply,
 )
+from holdfast.shared.protocol.records import HELD_STEP
 
 
 def validate_fencing_token(state: FabricState, token: int, role: Role) -> OpenLeaseState | Refused:
@@ -118,6 +119,11 @@ async def register_hold_client(lease: Lease, timeout_s: float, uid: int | None) 
     """Record the client's timeout and user, so that the next fabric does not expire a hold that is in use."""
     if (lease.client_timeout_s, lease.client_uid) != (timeout_s, uid):
         await PersistEntry(ClientRegistered(id=lease.id, timeout_s=timeout_s, uid=uid))
+
+
+async def record_exit_code(lease: Lease, exit_code: int) -> None:
+    """Record the exit code of a hold's tool. The ledger keeps the event until NATS has stored it."""
+    await record_event(RecoveryProgress(step=HELD_STEP, exit_code=exit_code), lease.port, lease.id, lease.cause)
 
 
 async def set_pending_callbacks(state: FabricState, request: SetPendingCallbacks, role: Role) -> HeartbeatReply:

@@ -34,6 +34,7 @@ from .ledger.effects import (
     PersistEntry,
     QueryAerInjector,
     QueryBlockedFunctions,
+    QueryDeviceFacts,
     QueryDeviceUses,
     QueryDrivers,
     QueryIncarnations,
@@ -156,6 +157,8 @@ class EffectExecutor:
                 return await self._hardware.enumerate(effect.behind)
             case QueryResources():
                 return await self._hardware.read_resources(effect.function)
+            case QueryDeviceFacts():
+                return await self._hardware.read_device_facts(effect.function)
             case QueryDrivers():
                 return self.kernel.read_drivers(effect.functions)
             case AnswerEdr():

@@ -171,3 +171,8 @@ def explain_failure(state: DeviceState, *, had_driver: bool) -> str:
 def describe_failures(why_by_function: Mapping[Any, str]) -> str:
     """Return one line about the functions that do not work."""
     return "; ".join(f"{function} does not work: {why}" for function, why in sorted(why_by_function.items()))
+
+
+def describe_unknown_state(function: object, why: str) -> str:
+    """Return one line about a function whose state could not be determined."""
+    return f"it is not known whether {function} works: {why}"

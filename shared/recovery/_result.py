@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from holdfast.shared.health.device_state import describe_failures
+from holdfast.shared.health.device_state import describe_failures, describe_unknown_state
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import (
     DriverVerdict,
@@ -45,6 +45,8 @@ def _decide_verdict(outcome: FunctionOutcome, report: HolderReport) -> DriverVer
     if outcome.result is not FunctionResult.RECOVERED:
         has_failed = outcome.result is FunctionResult.FAILED
         return DriverVerdict(Verdict(outcome.result), describe_misfit(outcome) or (of_driver.why if has_failed else ""))
+    if outcome.function in report.unchecked and of_driver.verdict in _SURVIVING_VERDICTS:  # no success without evidence
+        return DriverVerdict(Verdict.FAILED, describe_unknown_state(outcome.function, "its state could not be read"))
     return DriverVerdict(Verdict.REBOUND) if of_driver == _KEPT and outcome.was_added_again else of_driver
 
 

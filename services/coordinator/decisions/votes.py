@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.decisions.tables import DecisionRow, DecisionTable, when
-from holdfast.shared.health.device_state import DeviceState, describe_failures, explain_failure
+from holdfast.shared.health.device_state import Condition, DeviceState, describe_failures, explain_failure
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.fabric import (
     DriverVerdict,
@@ -141,7 +141,10 @@ def make_report(record: RecoveryRecord) -> HolderReport:
         why = describe_failures({function: details.not_working[function]}) if function in details.not_working else ""
         if verdict is not Verdict.KEPT:
             drivers[function] = DriverVerdict(verdict, why)
-    return HolderReport(drivers=drivers, was_reset=details.was_reset, why_not_reset=details.why_not_reset)
+    unchecked = {function: function in details.driven_functions for function in details.unchecked}
+    return HolderReport(
+        drivers=drivers, was_reset=details.was_reset, why_not_reset=details.why_not_reset, unchecked=unchecked
+    )
 
 
 def list_surviving_functions(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord) -> tuple[Address, ...]:
@@ -155,13 +158,16 @@ def list_surviving_functions(outcomes: Iterable[FunctionOutcome], record: Recove
 
 
 def with_device_states(record: RecoveryRecord, states: Mapping[Address, DeviceState]) -> RecoveryRecord:
-    """Return the journal with the functions that do not work in these states."""
+    """Return the journal with the functions that do not work in these states, and those that may not."""
     driven = record.details.driven_functions
     reasons = {function: explain_failure(state, had_driver=function in driven) for function, state in states.items()}
     # Keep the earlier entries, because a successor that only closes the lease reads no function.
     reasons = {**record.details.not_working, **reasons}
     not_working = {function: why for function, why in reasons.items() if why}
-    return msgspec.structs.replace(record, details=msgspec.structs.replace(record.details, not_working=not_working))
+    unknown = {function for function, state in states.items() if state.condition is Condition.UNKNOWN}
+    unchecked = tuple(sorted(unknown.union(set(record.details.unchecked) - states.keys())))
+    details = msgspec.structs.replace(record.details, not_working=not_working, unchecked=unchecked)
+    return msgspec.structs.replace(record, details=details)
 
 
 def rebound_functions(record: RecoveryRecord) -> tuple[Address, ...]:

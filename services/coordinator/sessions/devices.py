@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from holdfast.services.coordinator.decisions.votes import with_device_states
-from holdfast.shared.health.device_state import Condition, DeviceState, describe_failures
+from holdfast.shared.health.device_state import Condition, DeviceState, describe_failures, describe_unknown_state
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, subjects
 from holdfast.shared.protocol.events import RecoveryProgress
@@ -72,7 +72,7 @@ def record_device_states(journal: Journal, context: ServiceContext, states: Mapp
         if failure := record.details.not_working.get(function):
             why = describe_failures({function: failure})
         elif state.condition is Condition.UNKNOWN:
-            why = f"it is not known whether {function} works: {state.why}"
+            why = describe_unknown_state(function, state.why)
         else:
             continue
         progress = RecoveryProgress(step=Step.VERIFY, why=why, is_state_unknown=not failure)

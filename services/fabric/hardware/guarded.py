@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, Protocol, TypeVar
 
 from holdfast.shared.config_space.guard import ConfigGuard, GuardedFunction, Steps
+from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.pcie import Address
 
 from .interface import ConfigSpan, ConfigWrite, Hardware, HardwareEventListener, HostInfo, Placement, Resources
@@ -134,6 +135,10 @@ class GuardedHardware:
     async def read_resources(self, function: Address) -> Resources:
         """Return the resources of a function."""
         return await self._raw.read_resources(function)
+
+    async def read_device_facts(self, function: Address) -> DeviceFacts | None:
+        """Return the state of a function and its driver."""
+        return await self._raw.read_device_facts(function)
 
     async def read_host_info(self) -> HostInfo | None:
         """Return the properties of the host."""

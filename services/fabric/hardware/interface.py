@@ -17,6 +17,7 @@ import msgspec
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.handover.slot_choice import SlotChoice
+from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.health_rules.cards import Card
 from holdfast.shared.pcie import Address, Fence, Function, Identity, Incarnation, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, NodeAccess, PortService, Use
@@ -386,6 +387,9 @@ class Hardware(Protocol):
 
     async def read_resources(self, function: Address) -> Resources:
         """Return the resources of a function. This does not access it."""
+
+    async def read_device_facts(self, function: Address) -> DeviceFacts | None:
+        """Return the state of a function and its driver; None if it cannot be read now."""
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans in order, as one step, as far as `config_space.guard` allows.

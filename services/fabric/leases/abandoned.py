@@ -47,8 +47,10 @@ async def report_for_absent_holder(state: FabricState, lease_state: OpenLeaseSta
     stopped = {*pending.unbind, *pending.reset_prepare}
     unaffected = {function for function, driver in drivers.items() if not driver or driver in STATELESS_DRIVERS}
     waiting = sorted(pending.functions - (unaffected - stopped))
+    functions = filter(None, (state.topology.find(saved.address) for saved in lease_state.lease.functions))
     why = "the lease has ended without a coordinator, so no driver was restarted; the next coordinator does that"
     return HolderReport(
         drivers=dict.fromkeys(waiting, DriverVerdict(Verdict.FAILED, why)),
         why_not_reset="no coordinator has confirmed that it was made",
+        unchecked={item.address: False for item in functions if not item.kind.is_bridge},
     )

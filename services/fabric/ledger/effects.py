@@ -11,6 +11,7 @@ import msgspec
 
 from holdfast.services.fabric.hardware.interface import Resources
 from holdfast.shared.decisions.effects import Effect
+from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.pcie import Address, Incarnation
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import EventData
@@ -70,6 +71,12 @@ class ListKernelFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=Tr
 
 class QueryResources(msgspec.Struct, Effect[Resources], frozen=True):
     """Query the resources of a function."""
+
+    function: Address
+
+
+class QueryDeviceFacts(msgspec.Struct, Effect[DeviceFacts | None], frozen=True):
+    """Query the state of a function and its driver; None if it cannot be read now."""
 
     function: Address
 

@@ -37,11 +37,13 @@ from holdfast.shared.config_space.guard import Response
 from holdfast.shared.config_space.sysfs import PolledRegister, iter_with_links_watched, may_write_config
 from holdfast.shared.handover.protect_risks import Overrides
 from holdfast.shared.handover.slot import is_locked_down
+from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.linux import (
     ACTION_EVENTS_LOST,
     HostUnreadableError,
     PciSysfs,
     parse_address_or_none,
+    read_device_facts,
     read_text,
     receive_uevents,
     resolve_links,
@@ -169,6 +171,13 @@ class LinuxHardware:
     async def read_resources(self, function: Address) -> Resources:
         """Return the resources of a function."""
         return read_resources(self._files, function)
+
+    async def read_device_facts(self, function: Address) -> DeviceFacts | None:
+        """Return the state of a function and its driver; None while the kernel resets it, or sysfs is unreadable."""
+        with contextlib.suppress(HostUnreadableError):
+            read = partial(read_device_facts, self._files.function_directory(function))
+            return (await self._accesses.run((function, read)))[0]
+        return None
 
     @retry_while_unreadable
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:

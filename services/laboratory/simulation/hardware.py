@@ -28,6 +28,7 @@ from holdfast.services.fabric.hardware.simple_poll import poll_by_reading
 from holdfast.services.fabric.linux.linux_hardware import make_rrs_response
 from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.monitor.monitor import Accessor
+from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.linux import Uevent
 from holdfast.shared.pcie import Address, Fence, timing
 from holdfast.shared.protocol.fabric import Mode
@@ -91,6 +92,10 @@ class SimulatedHardware:
     async def read_resources(self, function: Address) -> Resources:
         """Return the resources of a function."""
         return Resources(dict(enumerate(self._machine.list_resources(function))), lists_every_bar=True)
+
+    async def read_device_facts(self, function: Address) -> DeviceFacts | None:
+        """Return the state of a function and its driver."""
+        return self._context.run(self._machine.board.drivers.read_device, function)
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read spans of config space in one round trip."""
@@ -181,6 +186,10 @@ class HardwareWithKernel:
         if (device := self.kernel.devices.by_address.get(function)) is None:
             return Resources()
         return Resources(dict(enumerate(device.resources)), device.inode, is_driverless=device.driver is None)
+
+    async def read_device_facts(self, function: Address) -> DeviceFacts | None:
+        """Return the state of a function and its driver; None while the kernel resets it."""
+        return None if function in self.kernel.driver_core.in_reset else self.kernel.devices.read_facts(function)
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read config space: all ones for a function that the kernel does not know, and RRS while it resets one."""

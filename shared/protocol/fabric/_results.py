@@ -31,6 +31,8 @@ class HolderReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     drivers: dict[Address, DriverVerdict] = {}
     was_reset: bool = False  # the reset that a user has requested was made
     why_not_reset: str = ""
+    # The functions whose state no service has reported, each with whether it must have a driver. The fabric reads them.
+    unchecked: dict[Address, bool] = {}
 
 
 class LeaseResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

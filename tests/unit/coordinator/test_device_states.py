@@ -68,10 +68,10 @@ async def test_reset_ends_as_the_device_does(replies, verdict, method):
 @pytest.mark.parametrize(
     "reply", [make_refusal(Reason.MALFORMED, "an earlier release"), NoResponders("down"), DeviceReport(condition="new")]
 )
-async def test_unknown_state_is_published_and_fails_nothing(reply):
+async def test_unknown_state_is_published_and_is_no_success_unless_the_fabric_reads_it(reply):
     rig = real_host_bench()
     script_card(rig, reply)
-    assert (await run_to_end(rig, reset_session(rig)))[str(CARD)] == "kept"
+    assert (await run_to_end(rig, reset_session(rig)))[str(CARD)] == "failed"
     assert any(f"not known whether {CARD} works" in item.get("why", "") for item in rig.events_of("recovery.progress"))
 
 

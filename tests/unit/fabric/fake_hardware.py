@@ -17,6 +17,7 @@ from holdfast.services.fabric.ledger.ledger import Ledger
 from holdfast.services.fabric.ledger.storage import LedgerFile
 from holdfast.services.fabric.mailbox import PortReadBatch, PortReadBatcher, RequestWithRole
 from holdfast.services.fabric.server import FabricServer
+from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.pcie import Address, SimulatedConfigSpace, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Message, Refused
@@ -132,6 +133,9 @@ class FakeHardware:
 
     async def read_resources(self, _function):
         return Resources()
+
+    async def read_device_facts(self, _function):
+        return DeviceFacts()
 
     poll = poll_by_reading
 

@@ -6,7 +6,7 @@ from datetime import datetime
 
 from holdfast.services.laboratory.simulation.violation import Harm, Violation
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryProgress, RecoveryStarted
+from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryStarted
 from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause
 
@@ -28,35 +28,21 @@ def check_dead_drivers(deaths: Iterable[DeadDriver], history: Iterable[Event], *
     events = sorted(history, key=lambda event: event.at)
     starts = {(event.service, event.lease): event for event in events if event.read(RecoveryStarted)}
     for death in deaths:
-        # The operation has published that it could not read the state.
-        excused = {event.lease for event in events if event.port == death.function and _is_state_unknown(event)}
         for event in events:
             closed = event.read(RecoveryClosed)
             start = starts.get((event.service, event.lease))
             if closed is None or start is None or not death.since < start.at <= event.at <= death.last_seen:
                 continue
             verdict = closed.verdicts.get(str(death.function))
-            if verdict in {Verdict.KEPT, Verdict.REBOUND} and event.lease not in excused:
-                # The kernel service reads the state when it reads the log, and not for an earlier recovery of a series.
-                if event.service != "kernel" or _is_last_word(event, events, death):
-                    yield Violation(
-                        Harm.FALSE_RESULT,
-                        f"P10: {event.cause} ended with {death.function} {verdict}, although its driver had given up",
-                    )
+            if verdict in {Verdict.KEPT, Verdict.REBOUND}:
+                yield Violation(
+                    Harm.FALSE_RESULT,
+                    f"P10: {event.cause} ended with {death.function} {verdict}, although its driver had given up",
+                )
             elif is_calm and event.cause == Cause.USER_RESET and _is_target(start, death.function):
                 yield Violation(
                     Harm.LOST_CARD, f"P3: a reset of {death.function} has not restarted the driver that had given up"
                 )
-
-
-def _is_state_unknown(event: Event) -> bool:
-    progress = event.read(RecoveryProgress)
-    return progress is not None and progress.is_state_unknown
-
-
-def _is_last_word(closing: Event, events: list[Event], death: DeadDriver) -> bool:
-    is_followed = any(event.at >= closing.at and event.read(RecoveryStarted) for event in events)
-    return not is_followed and death.last_seen >= events[-1].at
 
 
 def _is_target(start: Event, function: Address) -> bool:

@@ -48,7 +48,7 @@ from .ledger.effects import (
     RecordEvent,
     SyncLedger,
 )
-from .ledger.entries import EventsPublished, HostInfoUpdated, LeaseRetired, LedgerEntry
+from .ledger.entries import EventsPublished, HostInfoUpdated, LeaseGranted, LeaseRetired, LedgerEntry
 from .ledger.ledger import Ledger
 from .ledger.snapshot import AssignedRanges, list_assigned_ranges
 from .ledger.state import EventRecorded, FabricState
@@ -104,6 +104,11 @@ class EffectExecutor:
                 self.append_entries(entry)
                 self.host_info_changed.set()
 
+    async def keep_leased_ports_awake(self) -> None:
+        """Keep the ports that the open leases mask or reset from runtime suspend, and no others."""
+        leases = [item.lease for item in self.state.leases if not (item.lease.is_passive or item.from_earlier_boot)]
+        await self._hardware.keep_ports_awake({port for lease in leases for port in (lease.port, *lease.masked_ports)})
+
     async def add_kernel_delays(self, lease_list: LeaseList) -> LeaseList:
         """Add to a lease list the kernel operations that have exceeded the hardware timeout."""
         kernel_lease_ages = {lease.port: lease.age_s for lease in lease_list.leases if lease.role is Role.KERNEL}
@@ -126,6 +131,8 @@ class EffectExecutor:
                 self.append_entries(effect.entry, *map(_with_id_and_time, effect.events), sync=effect.sync)
                 if effect.sync:
                     self._sync_ledger_if_needed()
+                if isinstance(effect.entry, LeaseGranted | LeaseRetired):  # before the mask, and after the unmask
+                    await self.keep_leased_ports_awake()
                 return self.state
             case RecordEvent():
                 self.record_event(effect.event)

@@ -51,6 +51,7 @@ class HardwareChangeHandler:
         machine_id = self._executor.state.topology.machine_id
         await self._executor.refresh_host_info()
         is_other_machine = machine_id != self._executor.state.topology.machine_id
+        await self._executor.keep_leased_ports_awake()
         if await self._rescan(None, frozenset()):
             for slot in (port for port in self._executor.state.topology if port.slot_capabilities is not None):
                 await self._executor.clear_command_completed(slot)

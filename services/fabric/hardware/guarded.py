@@ -140,6 +140,10 @@ class GuardedHardware:
         """Return the state of a function and its driver."""
         return await self._raw.read_device_facts(function)
 
+    async def keep_ports_awake(self, ports: Collection[Address]) -> None:
+        """Keep exactly these ports from runtime suspend."""
+        await self._raw.keep_ports_awake(ports)
+
     async def read_host_info(self) -> HostInfo | None:
         """Return the properties of the host."""
         return await self._raw.read_host_info()

@@ -391,6 +391,9 @@ class Hardware(Protocol):
     async def read_device_facts(self, function: Address) -> DeviceFacts | None:
         """Return the state of a function and its driver; None if it cannot be read now."""
 
+    async def keep_ports_awake(self, ports: Collection[Address]) -> None:
+        """Keep exactly these ports from runtime suspend."""
+
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans in order, as one step, as far as `config_space.guard` allows.
 

@@ -56,6 +56,7 @@ from holdfast.shared.runtime import cancel_and_wait, wait_for_first
 from holdfast.shared.settings.target import HOST_LEDGER_PATH
 
 from .access_pool import ConfigAccessPool
+from .awake_ports import AwakePorts
 from .bus_resets import BusResetQuirks
 from .config_space import ConfigAccessError, can_read_full_config, read_ranges, write_config
 from .kernel import LinuxKernel
@@ -139,6 +140,7 @@ class LinuxHardware:
         self._config_files: dict[Address, Path] = {}
         self._accesses = ConfigAccessPool(self._request_snapshot)
         self._poll_threads = PollThreads()
+        self._awake_ports = None if run_dir is None else AwakePorts(self._files, run_dir)
         self._wake = asyncio.Event()
         self._needs_full_rescan = False  # more has changed than the set of functions
         self._stale_functions: set[Address] = set()  # they have responded after a long reset, or have a new driver
@@ -178,6 +180,11 @@ class LinuxHardware:
             read = partial(read_device_facts, self._files.function_directory(function))
             return (await self._accesses.run((function, read)))[0]
         return None
+
+    async def keep_ports_awake(self, ports: Collection[Address]) -> None:
+        """Keep exactly these ports from runtime suspend."""
+        if self._awake_ports is not None:
+            await self._awake_ports.keep(ports)
 
     @retry_while_unreadable
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:

@@ -1,7 +1,7 @@
 """The fabric's access to the simulator in a simulation: direct calls, without a socket."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
 
@@ -97,6 +97,9 @@ class SimulatedHardware:
         """Return the state of a function and its driver."""
         return self._context.run(self._machine.board.drivers.read_device, function)
 
+    async def keep_ports_awake(self, ports: Collection[Address]) -> None:
+        """Do nothing: without a kernel, no port is suspended."""
+
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read spans of config space in one round trip."""
         self._on_access()
@@ -190,6 +193,9 @@ class HardwareWithKernel:
     async def read_device_facts(self, function: Address) -> DeviceFacts | None:
         """Return the state of a function and its driver; None while the kernel resets it."""
         return None if function in self.kernel.driver_core.in_reset else self.kernel.devices.read_facts(function)
+
+    async def keep_ports_awake(self, ports: Collection[Address]) -> None:
+        """Do nothing: a suspended port of the model saves no registers."""
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read config space: all ones for a function that the kernel does not know, and RRS while it resets one."""

@@ -137,6 +137,9 @@ class FakeHardware:
     async def read_device_facts(self, _function):
         return DeviceFacts()
 
+    async def keep_ports_awake(self, _ports):
+        pass
+
     poll = poll_by_reading
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:

@@ -41,6 +41,7 @@ from .ledger.effects import (
     QueryKernelActivity,
     QueryOtherEscalation,
     QueryPendingChanges,
+    QueryRememberedCards,
     QueryResettingDrivers,
     QueryResources,
     QueryVfioFunctions,
@@ -151,6 +152,8 @@ class EffectExecutor:
                 return self.use_checks.take_result_or_start(effect.functions, effect.claim_for)
             case KeepDiskClaims():
                 return self.use_checks.keep_claims(effect.lease, effect.functions)
+            case QueryRememberedCards():
+                return await self.kernel.read_remembered_cards()
             case QueryOtherEscalation():
                 now = asyncio.get_running_loop().time()
                 return self.escalations.find_conflict(effect.port, effect.escalation, self.state.topology, now)

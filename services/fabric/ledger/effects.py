@@ -12,6 +12,7 @@ import msgspec
 from holdfast.services.fabric.hardware.interface import Resources
 from holdfast.shared.decisions.effects import Effect
 from holdfast.shared.health.device_state import DeviceFacts
+from holdfast.shared.health_rules.cards import Card
 from holdfast.shared.pcie import Address, Incarnation
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import EventData
@@ -95,6 +96,10 @@ class QueryDeviceUses(msgspec.Struct, Effect[tuple[Use, ...]], frozen=True):
 
     functions: tuple[Address, ...]
     claim_for: str | None = None
+
+
+class QueryRememberedCards(msgspec.Struct, Effect[tuple[Card, ...]], frozen=True):
+    """Query the host's list of cards, which also has those that have disappeared."""
 
 
 class KeepDiskClaims(msgspec.Struct, Effect[tuple[tuple[Address, int], ...]], frozen=True):

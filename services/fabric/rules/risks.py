@@ -5,11 +5,20 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from holdfast.services.fabric.ledger.effects import QueryDeviceUses, QueryVfioFunctions
+from holdfast.services.fabric.ledger.effects import QueryDeviceUses, QueryRememberedCards, QueryVfioFunctions
 from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.shared.health_rules.card_failures import ACCEPT_COMMAND
+from holdfast.shared.health_rules.inventory import list_missing_cards
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.pcie.peers import NVIDIA_VENDOR, find_other_half, find_peer_link, may_be_one_card
+from holdfast.shared.pcie.peers import (
+    NVIDIA_VENDOR,
+    find_link_to_lost,
+    find_other_half,
+    find_peer_link,
+    may_be_one_card,
+    may_have_peers,
+)
 from holdfast.shared.protocol.fabric import (
     DRIVERS_WITH_RESET_CALLBACKS,
     Intent,
@@ -43,7 +52,7 @@ async def find_risks(
         return tuple(await _find_driver_reset_risks(state, request, port))
     topology = state.topology
     affected = list_affected_functions(topology, request, port)
-    peers = tuple(_list_peer_risks(topology, port, affected))
+    peers = await _find_peer_risks(topology, request, port, affected)
     if operation is GatedOperation.SECOND_STAGE:
         return peers or await _find_unbind_blockers(topology, port)
     # The other steps of an escalation affect the whole port, and have the same overrides.
@@ -156,13 +165,42 @@ def _split_at(topology: Topology, port: Address) -> tuple[list[Function], list[F
     return own, others
 
 
-def _list_peer_risks(topology: Topology, port: Address, affected: Collection[Address]) -> Iterator[Risk]:
+async def _find_peer_risks(
+    topology: Topology, request: Open, port: Address, affected: Collection[Address]
+) -> tuple[Risk, ...]:
+    """Return the GPUs at a port that may be linked to others.
+
+    One that has dropped off the bus counts on either side (test_a_gpu_that_has_dropped_out_is_still_a_peer).
+    """
     own, others = _split_at(topology, port)
+    if not any(may_have_peers(function.identity) for function in (*own, *others)):
+        return ()
+    missing = list_missing_cards(await QueryRememberedCards(), topology)
+    lost = {card.address: card.identity for card in missing if port not in card.path}
+    risks = []
     for function in own:
-        if (link := find_peer_link(function.identity, others)) is not None:
+        if link := find_link_to_lost(function.identity, lost):
+            advice = _advise_for_lost_peer(link.peers[0])
+        elif link := find_peer_link(function.identity, others):
             hold = ("holdfast", "hold", *map(str, (function.address, *link.peers)), "--drivers", "keep", "--")
             advice = f"Stop all GPU jobs. To reset the GPUs together, run `{shlex.join((*hold, *link.tool))}`"
-            yield Risk(RiskKind.PEERS, f"{function.address}: {link.risk}", function.address in affected, advice=advice)
+        else:
+            continue
+        applies = function.address in affected
+        risks.append(Risk(RiskKind.PEERS, f"{function.address}: {link.risk}", applies, advice=advice))
+    for card in (card for card in missing if port in card.path):
+        if link := find_peer_link(card.identity, others):
+            applies = request.scope is Scope.LINK_RESET  # the slot of a pulled card may be switched off
+            advice = _advise_for_lost_peer(card.address)
+            risks.append(Risk(RiskKind.PEERS, f"{card.address}: {link.risk}", applies, advice=advice))
+    return tuple(risks)
+
+
+def _advise_for_lost_peer(lost: Address) -> str:
+    return (
+        f"{lost} is missing, so switch the host off and on instead. If that card was removed on purpose, run "
+        f"`{ACCEPT_COMMAND.format(lost)}`"
+    )
 
 
 def _list_other_halves(topology: Topology, port: Address, intent: Intent) -> Iterator[Risk]:

@@ -9,7 +9,7 @@ from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client._claim import CardClaim
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.protocol.fabric import Mode, Use, UseKind
+from holdfast.shared.protocol.fabric import Intent, LeasePreview, Mode, PreviewLease, Priority, Use, UseKind
 from tests.simulated import simulated
 from tests.topologies import card, port
 
@@ -172,3 +172,40 @@ async def test_two_nics_with_one_unlisted_placeholder_are_switched_off_without_a
 async def test_the_override_console_matches_a_display_that_has_none():
     async with start_host(make_gpus(1, _L4), Mode.GUARD) as host:
         assert (await host.run("reset", CARD, "--dry-run", "--override", "console")).exit_code == 0
+
+
+@pytest.mark.parametrize("mode", [Mode.PROTECT, Mode.GUARD])
+@pytest.mark.parametrize("stopped", [None, "kernel"])
+async def test_a_gpu_that_has_dropped_out_is_still_a_peer(mode, stopped):
+    async with start_host(make_gpus(2, _H100_SXM), mode) as host:
+        await asyncio.sleep(60)
+        if stopped:  # the list of cards is then out of date
+            host.stack.kill(stopped)
+        host.inject("hang", "0000:02:00.0", reason="link_down", until="never")
+        await asyncio.sleep(60)
+        assert host.device("0000:02:00.0") is None
+        for port_address in (PORT, "0000:00:02.0"):
+            query = PreviewLease(Address.parse(port_address), Priority.USER, intent=Intent(unbinds_drivers=True))
+            refusal = (await host.connect().call("fabric.preview", query, LeasePreview)).refused
+            assert "0000:02:00.0 is missing" in refusal.message
+        if not stopped:
+            assert (await host.run("reset", CARD, "--yes")).exit_code == ExitCode.POLICY
+            assert (await host.run("reset", CARD, "--yes", "--override", "peers")).exit_code == 0
+
+
+async def test_the_remedy_for_a_gpu_whose_twin_has_dropped_out_is_no_reset():
+    async with start_host(make_gpus(2, _H100_SXM), Mode.GUARD) as host:
+        host.inject("hang", "0000:02:00.0", reason="link_down", until="never")
+        host.device(CARD).is_dead = True
+        await asyncio.sleep(60)
+        findings = json.loads((await host.stack.run_cli("audit", "--json"))[1])["findings"]
+        (advice,) = (item["todo"] for item in findings if item["function"] == CARD)
+        assert "switch it off and on" in advice
+
+
+async def test_a_gpu_whose_twin_was_switched_off_on_request_is_alone():
+    async with start_host(make_gpus(2, _H100_SXM), Mode.PROTECT) as host:
+        assert (await host.run("power", "off", "0000:00:02.0", "--yes", "--override", "peers")).exit_code == 0
+        await asyncio.sleep(60)
+        code, output = await host.run("reset", CARD, "--yes")
+        assert code == 0, output

@@ -57,6 +57,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     is_firmware_first: bool = False  # of a GHES record: a reset shows that the error was fatal
     is_doubtful: bool = False  # the kernel may not run it; if it has ended, the kernel has not
     is_concurrent: bool = False  # with another at its port; the log does not show which result is whose
+    follows_overlap: bool = False  # at its start, the second result of an overlap at its port was still missing
     may_have_ended: bool = False  # records were lost while it ran
     removed: frozenset[Address] = frozenset()  # by pciehp, while it ran
     added: frozenset[Address] = frozenset()  # while it ran
@@ -66,7 +67,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     duration_s: float | None = None  # None unless both its start and its result are in the log
     verdicts: Mapping[Address, Verdict] = {}
     doubts: Mapping[Address, str] = {}  # for the functions without a verdict whose driver may have failed
-    failed_by_other: frozenset[Address] = frozenset()  # failed only because an overlapping recovery has
+    failed_by_other: frozenset[Address] = frozenset()  # failed after a success, perhaps by an overlapping recovery
     may_need_repair: bool = False  # it may have left the card unconfigured, and nothing has happened to it since
     # Why functions did not work after a logged success; None until their drivers have been read.
     driver_failures: Mapping[Address, str] | None = None
@@ -301,6 +302,7 @@ def _take_unlogged_cause(state: ParserState, port: Address) -> tuple[Cause | Non
 
 def _with_start(state: ParserState, new: KernelRecovery, running: Collection[KernelRecovery]) -> ParserState:
     """Store a new recovery. Its result may be taken for that of one that is `running`, which so shares its reset."""
+    new = replace(new, follows_overlap=new.port in state.failed_by_overlap)
     state = state if running else _without_overlap(state, new.port)
     for earlier in running:
         # Until its result, only its own reset shows the severity of a firmware-first error.
@@ -378,13 +380,11 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
     )
     verdicts: dict[Address, Verdict] = {}
     doubts: dict[Address, str] = {}
-    failed_by_other = set()
     for function in ended.functions:
         if function in ended.removed or function not in subtree.endpoints:
             verdicts[function] = Verdict.REMOVED
         elif function in state.failed_by_overlap.get(port, ()) and ended.cause is not Cause.DPC:
             verdicts[function] = Verdict.FAILED
-            failed_by_other |= {function} if facts.has_succeeded else set()
         elif function not in ended.added:
             has_callback = function not in state.without_callback
             left, doubt = decide_function_result(facts, subtree.drivers.get(function), has_callback=has_callback)
@@ -392,7 +392,12 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
             doubts |= {function: doubt} if doubt else {}
     if not verdicts and ended.result is Verdict.FAILED and ended.was_reset:
         verdicts[port] = Verdict.FAILED
-    return replace(ended, verdicts=verdicts, doubts=doubts, failed_by_other=frozenset(failed_by_other))
+    # The lines that contradict a success may be another recovery's. Run:
+    # guard-two-recoveries-at-one-port-with-different-results.
+    is_shared = ended.is_concurrent or ended.follows_overlap or port in state.failed_by_overlap
+    failed = frozenset(function for function, verdict in verdicts.items() if verdict is Verdict.FAILED)
+    failed_by_other = failed if facts.has_succeeded and is_shared else frozenset()
+    return replace(ended, verdicts=verdicts, doubts=doubts, failed_by_other=failed_by_other)
 
 
 def _with_end(state: ParserState, ended: KernelRecovery) -> ParserState:

@@ -43,6 +43,7 @@ from .leases import KERNEL_HOLDER_NAME, LEASE_ID_SUFFIX_BYTES, KernelActivityLea
 from .recovery_parser import KernelRecovery
 from .recovery_store import RecoveryStore
 from .second_stage import request_second_stage
+from .swaps import find_swapped_functions, read_known_functions
 
 _DEDUP_ID_BYTES: Final = 12
 _RECENT_S: Final = 2.0  # an older recovery may have run before the lease that covers its port now
@@ -173,12 +174,16 @@ class RecoveryPublisher:
         if not recovery.is_skipped:
             started = RecoveryStarted(functions=recovery.functions, holder=KERNEL_HOLDER_NAME, enclosing_lease=inside)
             self._publish(recovery, started, progress.lease_id)
+            known = await read_known_functions(self._leases.fabric, recovery.functions)
             await progress.ended.wait()
             recovery = self._recoveries.state.find(progress.sequence) or recovery
             if recovery.cause is Cause.DPC and recovery.result is Verdict.KEPT:
                 self._publish(recovery, ContainmentReleased(released="dpc"))
             if self._kernel.has_watchdog_removed_card(recovery.port):  # the kernel logs a success all the same
                 recovery = replace(recovery, verdicts=dict.fromkeys(recovery.functions, Verdict.REMOVED))
+            kept = [function for function in known if recovery.verdicts.get(function.address) is Verdict.KEPT]
+            if swapped := await find_swapped_functions(self._leases.fabric, kept, progress.lease_id):
+                recovery = replace(recovery, verdicts={**recovery.verdicts, **dict.fromkeys(swapped, Verdict.REPLACED)})
             failures = recovery.driver_failures
             if failures is None:  # a successor must publish the same result, whatever the drivers have done since
                 failures = await self._find_failed_drivers(recovery, may_unbind)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from holdfast.shared.decisions.tables import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address, Function, Topology
 
-from .protect_risks import Overrides, Risk, RiskKind, describe_override, is_accepted
+from .protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall, Overrides, Risk, RiskKind, describe_override, is_accepted
 from .reading import CardKind, classify_card
 
 _MASS_STORAGE_CLASS: Final = 0x01
@@ -30,8 +30,8 @@ class Content(Enum):
     UNKNOWN = auto()
     DRIVE = auto()  # or a storage controller, at any depth
     BAYS = auto()  # a switch with hotplug slots, which may get drives at any time
-    ADAPTER = auto()  # any other card whose driver leaves resets of the bus to the kernel
-    ACCELERATOR = auto()
+    ADAPTER = auto()  # a card that is none of the others
+    ACCELERATOR = auto()  # or any other card whose driver can reset it, as mlx5 does for new firmware
 
 
 class Choice(StrEnum):
@@ -136,9 +136,17 @@ class SlotChoice(NamedTuple):
 
 
 def classify_content(
-    slot: Address, topology: Topology, drivers: Mapping[Address, str | None], *, has_block_device: bool = False
+    slot: Address,
+    topology: Topology,
+    drivers: Mapping[Address, str | None],
+    *,
+    has_block_device: bool = False,
+    has_resetting_driver: bool = False,
 ) -> Content:
-    """Return what is in a slot. `drivers` has every function that the kernel has below it."""
+    """Return what is in a slot. `drivers` has every function that the kernel has below it.
+
+    Only a live host can show a block device, or that a driver with an unknown name resets its card.
+    """
     functions = topology.descendants(slot)
     classes = {function.identity.class_code for function in functions}
     if has_block_device or _MASS_STORAGE_CLASS in {code >> 16 for code in classes}:
@@ -149,12 +157,15 @@ def classify_content(
         return Content.BAYS
     if not functions:
         return Content.NOTHING
-    return Content.ACCELERATOR if _is_accelerator(topology.children(slot), drivers) else Content.ADAPTER
+    is_accelerator = has_resetting_driver or _is_accelerator(topology.children(slot), drivers)
+    return Content.ACCELERATOR if is_accelerator else Content.ADAPTER
 
 
 def _is_accelerator(card: Sequence[Function], drivers: Mapping[Address, str | None]) -> bool:
-    """Return whether a card would get an accelerator's delays, from which its gain comes."""
+    """Return whether a card's driver is known to reset it, or it gets an accelerator's delays for such a reset."""
     is_passed_through = any("vfio" in (drivers.get(function.address) or "") for function in card)
+    if any(drivers.get(function.address) in DRIVERS_BY_KERNEL_CALL[KernelCall.RESET_BUS] for function in card):
+        return True
     class_codes = [function.identity.class_code for function in card]
     return classify_card(class_codes, may_reset_bus=not is_passed_through) is CardKind.ACCELERATOR
 

@@ -106,6 +106,17 @@ async def report_two_errors(host):
 
 async def reset_as_a_driver(host):
     await host.devices.reset_secondary_bus(Address.parse(PORT))
+    await restore_later(host)
+
+
+async def toggle_link_as_mlx5(host):
+    for value in (r.LinkControl.LINK_DISABLE, 0):
+        host.devices.modify_register(Address.parse(PORT), r.LINK_CONTROL, r.LinkControl.LINK_DISABLE, value)
+        await asyncio.sleep(0.5)
+    await restore_later(host)
+
+
+async def restore_later(host):
     await asyncio.sleep(2)
     if not (device := host.originals[Address.parse(CARD)]).removing:
         host.devices.restore_config_space(device.address)
@@ -122,6 +133,9 @@ async def reset_as_a_driver(host):
         pytest.param(NIC, {"driver": SLOW_DRIVER, **NEW_KERNEL}, contain, id="C12"),
         pytest.param(NIC, {"dpc": False}, report_two_errors, id="C13"),
         pytest.param(GPU, {"dpc": False, **NEW_KERNEL}, reset_as_a_driver, id="C14"),
+        pytest.param(
+            NIC, {"dpc": False, "driver": {"name": "mlx5_core"}, **NEW_KERNEL}, toggle_link_as_mlx5, id="C14 mlx5"
+        ),
     ],
 )
 async def test_a_protected_slot_keeps_a_card_that_linux_alone_removes(kind, options, event):
@@ -187,6 +201,13 @@ SWAPPED_DRIVE = {"name": "nvme", "delay_s": {"error_detected": 3.0, "slot_reset"
 async def test_by_default_a_swapped_drive_gets_no_write(mode, kernel):
     async with host_with(DRIVE, mode, driver=SWAPPED_DRIVE, **kernel) as host:
         assert await swap_during_containment(host) == 0
+
+
+async def test_a_protected_drive_that_was_swapped_is_reported_as_replaced():
+    async with host_with(DRIVE, driver=SWAPPED_DRIVE, protects_drives=True) as host:
+        assert await swap_during_containment(host) > 0  # the risk that the override accepts
+        _, history = await host.run("history")
+        assert ("replaced" in history, "kept" in history) == (True, False), history
 
 
 # --- A slot changes hands ---

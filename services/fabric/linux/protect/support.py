@@ -89,7 +89,13 @@ class SlotInspector:
         has_disk = bool(drivers) and has_block_device(SysfsSlot(files.root, str(port)))
         return SlotTraits(
             path=topology.path_to_root(port),
-            content=classify_content(port, topology, drivers, has_block_device=has_disk),
+            content=classify_content(
+                port,
+                topology,
+                drivers,
+                has_block_device=has_disk,
+                has_resetting_driver=any(self._list_known_resetting_drivers(port, topology)),
+            ),
             has_dpc=bool(drivers) and self._is_dpc_enabled((slot, *topology.ancestors(port))),
             declares_pins=slot.can_disable_in_band_presence,
             risks=tuple(self._find_risks(slot, topology)),

@@ -137,7 +137,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode = Mode.OBSERVE  # how much of a Linux host Holdfast controls
     # comma-separated ports that Holdfast controls, with their subtrees; in mode `protect`, empty means all ports
     own: tuple[str, ...] = ()
-    # comma-separated PORT=RISK pairs: protect this slot despite this risk; `holdfast doctor` names the risks
+    # comma-separated PORT=RISK pairs: accept this risk at and below this port, or `all`; `holdfast doctor` names them
     override: tuple[str, ...] = ()
     # on a Linux host, ports at which an operator may inject errors, comma-separated; empty means none
     inject: tuple[str, ...] = ()

@@ -201,6 +201,7 @@ class ServiceProgress(NamedTuple):
 
     is_hotplug_late: bool = False
     recovering_slots: frozenset[Address] = frozenset()  # by the leases of the kernel service
+    slots_awaiting_second_stage: frozenset[Address] = frozenset()
 
 
 # Returns a context that lasts from before a suspend until after the resume. It yields whether the host may sleep.
@@ -222,8 +223,11 @@ class Kernel(Protocol):
     async def unbind_services(self, port: Address, services: PortService) -> None:
         """Unbind the kernel's drivers from these port services. Devices below the port are not affected."""
 
-    async def bind_services(self, port: Address, services: PortService) -> None:
-        """Rebind the kernel's drivers to these port services. pciehp acts on a card that is gone, new or reset."""
+    async def bind_services(self, port: Address, services: PortService, card: Collection[Function] = ()) -> None:
+        """Rebind the kernel's drivers to these port services. pciehp acts on a card that is gone, new or reset.
+
+        `card`: the functions that are expected in the slot. Any other card is enumerated again.
+        """
 
     async def hand_over(
         self,

@@ -27,7 +27,7 @@ class NoKernel:
     async def unbind_services(self, port: Address, services: PortService) -> None:
         pass
 
-    async def bind_services(self, port: Address, services: PortService) -> None:
+    async def bind_services(self, port: Address, services: PortService, card: Collection[Function] = ()) -> None:
         pass
 
     async def hand_over(

@@ -154,6 +154,8 @@ class RegisterAccessor:
                 self._tracked_slots.discard(port)  # the kernel issued its last command
             case Verb.BIND:
                 await kernel.bind_services(port, services)
+            case Verb.BIND_AND_COMPARE:
+                await kernel.bind_services(port, services, topology.children(port))
             case Verb.BIND_AND_REPLACE:
                 card = topology.children(port)
                 incarnations = [expected[function.address] for function in card if function.address in expected]

@@ -164,12 +164,12 @@ class LinuxKernel:
         path = filter(None, map(parse_address_or_none, self._files.function_directory(port).resolve().parts))
         return is_accepted(self._overrides, (port, *path), kind)
 
-    async def bind_services(self, port: Address, services: PortService) -> None:
+    async def bind_services(self, port: Address, services: PortService, card: Collection[Function] = ()) -> None:
         """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset, or on its button."""
         if others := services & ~PortService.HOTPLUG:
             await self._run_sysfs_change(port, bind_services(self._files, port, others))
         if PortService.HOTPLUG in services:
-            change = self._hand_over(port, HandOverAction.KEEP, (), self._read_card_inodes(port), ends_lease=True)
+            change = self._hand_over(port, HandOverAction.KEEP, card, self._read_card_inodes(port), ends_lease=True)
             await self._run_sysfs_change(port, change)
 
     async def hand_over(

@@ -24,6 +24,7 @@ class Verb(StrEnum):
     UNBOUND_SERVICES = "undriven"  # list the port services that could have a driver, but have none
     UNBIND = "unbind"  # unbind the kernel's drivers from these services
     BIND = "bind"  # rebind them
+    BIND_AND_COMPARE = "compare"  # rebind pciehp, and have the card enumerated again if the topology has another one
     BIND_AND_REPLACE = "replace"  # rebind pciehp, and have it enumerate the slot's card again
     # Remove a function that is gone or was replaced. No answer: a driver has not finished unbinding.
     REMOVE = "forget"
@@ -40,6 +41,7 @@ KERNEL_VERBS: Final = frozenset(
         Verb.UNBOUND_SERVICES,
         Verb.UNBIND,
         Verb.BIND,
+        Verb.BIND_AND_COMPARE,
         Verb.BIND_AND_REPLACE,
         Verb.REMOVE,
         Verb.RESCAN,

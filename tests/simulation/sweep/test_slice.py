@@ -22,6 +22,13 @@ def test_a_disturbance_at_any_step_does_no_harm(mode, operation):
     assert not {str(case): found for case in cases[:_CASES_PER_OPERATION] if (found := run_case(case))}
 
 
+@pytest.mark.parametrize("operation", ["bus", "hold-unbind"])
+def test_p4_a_late_swap_is_found(operation):
+    cases = [case for case in list_cases(Mode.GUARD, operation) if case.disturbance == "swap"]
+    near_the_bind = cases[-12:]
+    assert not {str(case): found for case in near_the_bind if (found := run_case(case))}
+
+
 def is_found(text, mode, operation, disturbance):
     """Return whether some step has a violation with this text."""
     cases = (case for case in list_cases(mode, operation) if case.disturbance == disturbance)

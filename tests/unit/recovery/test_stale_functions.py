@@ -38,7 +38,7 @@ async def test_pciehp_is_bound_although_a_silent_function_may_not_be_removed():
     lease = hardware.lease()
     lease = replace(lease, slots=tuple(replace(slot, services=PortService.HOTPLUG) for slot in lease.slots))
     closing = verify_and_unmask(lease, hardware.topology, stale={NESTED})
-    assert (Verb.BIND, DOWN) in await run_fenced(hardware, closing, NESTED)
+    assert (Verb.BIND_AND_COMPARE, DOWN) in await run_fenced(hardware, closing, NESTED)
 
 
 async def test_a_new_port_in_the_place_of_a_quarantined_one_is_left_for_later():

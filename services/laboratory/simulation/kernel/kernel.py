@@ -246,11 +246,11 @@ class SimulatedKernel:
             self.hand_overs.resumed_ports.discard(port)
             await self._run_change(port, self.slots[port].unbind)
 
-    async def bind_services(self, port: Address, services: PortService) -> None:
+    async def bind_services(self, port: Address, services: PortService, card: Collection[Function] = ()) -> None:
         """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset."""
         self._unbound_error_services[port] = await self.unbound_services(port) & ~services & ~PortService.HOTPLUG
         if PortService.HOTPLUG in services:
-            await self.hand_over(port, HandOverAction.KEEP, ())
+            await self.hand_over(port, HandOverAction.KEEP, card, ends_lease=True)
 
     async def hand_over(
         self,
@@ -261,6 +261,7 @@ class SimulatedKernel:
         wait: bool = True,
         symptom: Symptom | None = None,
         incarnations: Collection[Incarnation] = (),
+        ends_lease: bool = False,
     ) -> None:
         """Bind pciehp to a slot, and have it act."""
         if symptom is not None:
@@ -268,7 +269,16 @@ class SimulatedKernel:
         if port in self.slots:
             process = cast("SimulatedLoop", asyncio.get_running_loop()).current_node
             before = {*incarnations} or self._read_card_inodes(port)
-            change = partial(self._hand_over, self.slots[port], action, card, symptom, before, lambda: process.killed)
+            change = partial(
+                self._hand_over,
+                self.slots[port],
+                action,
+                card,
+                symptom,
+                before,
+                lambda: process.killed,
+                ends_lease=ends_lease,
+            )
             if wait:
                 await self._run_change(port, change)
             else:
@@ -285,9 +295,11 @@ class SimulatedKernel:
         symptom: Symptom | None,
         before: set[Incarnation],
         is_killed: Callable[[], bool],
+        *,
+        ends_lease: bool,
     ) -> None:
         port = slot.port.address
-        follows_lease = not card or action is HandOverAction.REPLACE_POWERED
+        follows_lease = ends_lease or not card or action is HandOverAction.REPLACE_POWERED
         if (current := self._read_card_inodes(port)) and before.isdisjoint(current):
             action = action.for_next_card()
             card = ()

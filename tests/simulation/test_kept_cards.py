@@ -13,6 +13,7 @@ from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulated import simulated
 from tests.simulation.escalation.rig import CARD, Seat, on_root_port, start_rig
+from tests.topologies import function
 
 pytestmark = simulated()
 DRIVE = {"class": 0x010802}
@@ -127,3 +128,19 @@ async def test_p3_a_silent_card_is_left_to_its_driver_after_a_recovery(class_cod
             rig.stack.kill(obstacle, signal.SIGCONT)
         await asyncio.sleep(40)
         assert (find_device(rig), await rig.list_problems()) == (device, [])
+
+
+async def test_p3_the_watchdog_waits_for_a_second_stage_for_as_long_as_hotplug_does():
+    without_handlers = {"class": 0x010700, "bars": [0x4000], "driver": {"name": "old", "callbacks": False}}
+    seat = Seat(on_root_port(function("0000:03:00.1", "endpoint", **without_handlers), slot={"number": 3}))
+    async with start_rig(seat, Mode.PROTECT, HOLDFAST_ALLOWED_S="20") as rig:
+        await asyncio.sleep(10)
+        device = find_device(rig)
+        rig.stack.kill("kernel", signal.SIGSTOP)
+        rig.inject("dpc", rig.seat.port, reason="uncorrectable")
+        await asyncio.sleep(12)
+        assert not device.removing
+        rig.stack.kill("kernel", signal.SIGCONT)
+        await asyncio.sleep(20)
+        assert "second_stage" in {event.cause for event in rig.bench.events()}
+        assert rig.card_works

@@ -84,6 +84,7 @@ class WatchdogController:
             "grace_s": self._grace_s,
             "is_hotplug_late": progress.is_hotplug_late,
             "recovering": sorted(map(str, progress.recovering_slots)),
+            "awaiting_second_stage": sorted(map(str, progress.slots_awaiting_second_stage)),
         }
         self._encoded_slots = json.dumps(content)[1:-1] if slots or leased else ""
         self.renew(timeout_s)

@@ -157,6 +157,7 @@ class WatchdogModel:
             grace_s=self._hand_overs.grace_s,
             is_hotplug_late=progress.is_hotplug_late,
             recovering={*map(str, progress.recovering_slots)},
+            awaiting_second_stage={*map(str, progress.slots_awaiting_second_stage)},
         )
 
     async def run(self) -> None:

@@ -38,8 +38,8 @@ Who judges a card:
 
 - Hotplug judges every protected slot, except under a hold or a reset (`card_verdict.judge_card`). It hands a slot over
   as soon as the wait is over.
-- The watchdog judges a card that may carry a disk of the host. It judges any other only if its slot is empty and the
-  services are late. It reads the card once more just before the hand-over (`watch.SlotWatch`).
+- The watchdog judges a card that may carry a disk of the host. It judges any other only if its slot is empty.
+  It reads the card once more just before the hand-over (`watch.SlotWatch`).
 - A hand-over that is to keep a card judges it from the start. One that is to replace a card judges it again only if the
   symptom has changed, or a recovery has begun (`judge.CardJudge`). It never does so if hotplug has seen a swap, a pull
   by the pins, or a card that is only partly configured (`protected_slot._hand_over_for_removal`).
@@ -268,6 +268,7 @@ class Observer(Enum):
     HOTPLUG = auto()
     WATCHDOG = auto()
     LONE_WATCHDOG = auto()  # the fabric is late
+    BACKUP_WATCHDOG = auto()  # the card carries no disk, and the services are not late
     HAND_OVER = auto()  # one that was asked to keep the card
 
 
@@ -317,6 +318,10 @@ WAIT_TABLE: Final = DecisionTable[WaitConditions, Wait](
         Wait(), "the services could do no better"),
     DecisionRow("W5", when(observer=Observer.LONE_WATCHDOG, symptom=_NOT_GONE),
         Wait(), "the services cannot act"),
+    DecisionRow("W13", when(observer=Observer.BACKUP_WATCHDOG, symptom=_GONE),
+        Wait(SERVICES_TURN_S, Since.SYMPTOM), "hotplug cannot prove a pull while NATS loses its readings"),
+    DecisionRow("W14", when(observer=Observer.BACKUP_WATCHDOG, symptom=_NOT_GONE),
+        Wait(inf), "no I/O is waiting, and hotplug knows more about the card"),
 
     DecisionRow("W6", when(observer=Observer.HOTPLUG, symptom=URGENT_SYMPTOMS),
         Wait(), "neither a second stage nor a slot above can bring the card back"),

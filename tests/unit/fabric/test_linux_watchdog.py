@@ -224,11 +224,11 @@ def test_orders_of_a_later_format_are_left_to_the_watchdog_of_that_release(tree,
 # --- Cards without a disk ---
 
 
-@pytest.mark.parametrize("late", ["fabric", "hotplug"])
-def test_p8_a_card_without_a_disk_is_left_to_the_services_while_they_run(tree, stepped, late) -> None:
+@pytest.mark.parametrize("late", ["fabric", "hotplug", "only their readings"])
+def test_p8_a_card_without_a_disk_is_left_to_the_services_for_their_turn(tree, stepped, late) -> None:
     (tree.root / "sys/class/block/nvme0n1").unlink()
     tree.pull_card(ROOT)
-    stepped.poll_while_renewed(50)
+    stepped.poll_while_renewed(25)
     assert tree.written == []
     stepped.arm((ROOT,), FAR_S, {}, progress=ServiceProgress(is_hotplug_late=late == "hotplug"))
     (stepped.poll if late == "fabric" else stepped.poll_while_renewed)(35)

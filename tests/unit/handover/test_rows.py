@@ -157,6 +157,8 @@ WATCHDOG_CASES = [
     (readings.UNCONFIGURED, "mpt3sas", False, ("port",)),
     (readings.LINK_DOWN, "nvme", False),
     (readings.LINK_DOWN, "nvme", True),
+    (readings.ABSENT, "igb", False),
+    (readings.CONTAINED, "igb", False),
     (CONTAINED_DRIVE, "nvme", False),
     ([CONTAINED_DRIVE] * 5 + [CONTAINED_DRIVE._replace(is_present=True)], "nvme", False),
 ]
@@ -166,8 +168,8 @@ async def play_watchdog(reading, driver, is_late, awaiting=()):
     """Return the number of polls until the watchdog removes the card."""
     now = 1000.0
     series = reading if isinstance(reading, list) else [reading]
-    slot = SimpleNamespace(is_link_up=bool, list_card=lambda: [SimpleNamespace(driver=driver)])
-    slots = watch.SlotWatch(lambda _: slot, lambda _: True, lambda _: False, lambda: now)
+    slot = SimpleNamespace(is_link_up=bool, is_empty=lambda: True, list_card=lambda: [SimpleNamespace(driver=driver)])
+    slots = watch.SlotWatch(lambda _: slot, lambda _: driver != "igb", lambda _: False, lambda: now)
     orders = Orders(slots=("port",), renewed_at=0.0 if is_late else inf, awaiting_second_stage=awaiting)
     slots.follow_orders(orders, is_stalled=False)
     with pytest.MonkeyPatch.context() as patches:

@@ -120,11 +120,10 @@ class SlotWatch:
             slot.fabric_enables = 0  # the recovery may reset the port
         has_disk = self._may_carry_disk(slot)
         is_fabric_late = orders.is_fabric_late(self._clock())
-        are_services_late = is_fabric_late or orders.is_hotplug_late
         # The services may be waiting for a disk in this slot, so the watchdog always examines such a card. Any other
-        # card is left to them, unless they are late and it has left a protected slot.
+        # card is left to them, unless it has left a protected slot.
         reading = None
-        if has_disk or (are_services_late and port in orders.slots and slot.is_empty()):
+        if has_disk or (port in orders.slots and slot.is_empty()):
             is_recovery_known = port in orders.recovering and not is_fabric_late  # late orders may be out of date
             find_recovery = partial(self._find_recovery, slot, history, is_known=is_recovery_known)
             reading = read_card(slot, orders.identities, find_recovery, carries_disk=has_disk)
@@ -137,8 +136,14 @@ class SlotWatch:
         if not history.is_final:
             return None
         drivers = {function.driver for function in slot.list_card()}
+        if is_fabric_late:
+            observer = Observer.LONE_WATCHDOG
+        elif has_disk or orders.is_hotplug_late:
+            observer = Observer.WATCHDOG
+        else:
+            observer = Observer.BACKUP_WATCHDOG
         conditions = WaitConditions(
-            Observer.LONE_WATCHDOG if is_fabric_late else Observer.WATCHDOG,
+            observer,
             history.symptom,
             may_get_second_stage=not drivers <= DRIVERS_WITHOUT_SECOND_STAGE,
             awaits_second_stage=port in orders.awaiting_second_stage and history.symptom is Symptom.UNCONFIGURED,

@@ -7,10 +7,12 @@ this service may have been unreachable when the coordinator called it.
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Final, TypeAlias
 
 from holdfast.shared.linux import HostUnreadableError
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Owner
+from holdfast.shared.protocol.config_access import decode_port_view, port_view_ops
 from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.requests import Cause, ChannelState, DriverCall, DriverReply, DriverStep
 from holdfast.shared.runtime import BusError
@@ -20,6 +22,7 @@ from .driver_actions import REBIND_STEPS
 from .interface import DriverBinder
 
 POLL_S: Final = 1.0
+_REPLACEMENT_S: Final = 6.0  # a hand-over clears the event with its first step, and may then power-cycle the slot
 _UNBINDING_STEPS: Final = frozenset({DriverStep.UNBIND, DriverStep.RESET_PREPARE, DriverStep.RESET})
 
 CallHandler: TypeAlias = Callable[[DriverCall], Awaitable[DriverReply]]
@@ -34,6 +37,7 @@ class PendingRebinds:
         self._pending = set(drivers.unbound_functions)
         # Those whose unbind has outlasted its lease or its process. They may also have to be enumerated again.
         self._abandoned = set(self._pending)
+        self._deferred_until: dict[Address, float] = {}  # loop time
         self._has_pending = asyncio.Event()
         self._is_binding = False
 
@@ -57,6 +61,7 @@ class PendingRebinds:
 
     async def run(self, fabric: FabricReader, record_call: CallRecorder) -> None:
         """Make the binds until cancelled. `record_call` executes one, and records its result."""
+        loop = asyncio.get_running_loop()
         previous: set[Address] = set()
         while True:
             if not self._pending:
@@ -68,6 +73,10 @@ class PendingRebinds:
                 # pciehp may have been waiting for the same unbind. One more poll lets it finish its removal, because
                 # before Linux 6.13 a second removal at the same time crashes the kernel.
                 for function in sorted(free & previous):
+                    if function in self._abandoned and await _is_about_to_be_replaced(function, fabric):
+                        self._deferred_until[function] = loop.time() + _REPLACEMENT_S
+                    if loop.time() < self._deferred_until.get(function, -inf):
+                        continue
                     if function in await self._list_free(fabric):  # a lease may have opened during the last bind
                         await self._bind(function, record_call)
                 previous = free
@@ -114,3 +123,20 @@ class PendingRebinds:
     def _forget(self, function: Address) -> None:
         self._pending.discard(function)
         self._abandoned.discard(function)
+        self._deferred_until.pop(function, None)
+
+
+async def _is_about_to_be_replaced(function: Address, fabric: FabricReader) -> bool:
+    """Return whether the pins of a slot above have latched a change that hotplug has yet to handle.
+
+    A bind could enumerate the new card, which that change would then have removed once more (saved run
+    `late-bind-of-a-swapped-card-while-hotplug-is-frozen`).
+    """
+    topology = await fabric.read_topology()
+    for port in topology:
+        is_above = port.can_disable_in_band_presence and port.routes_to(function)
+        if is_above and topology.control(port.address).hotplug is Owner.HOLDFAST:
+            view = decode_port_view(port, await fabric.read(port_view_ops(port)))
+            if view is not None and view.have_pins_changed:
+                return True
+    return False

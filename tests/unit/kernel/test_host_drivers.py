@@ -15,7 +15,7 @@ from holdfast.services.kernel.driver_failures import DriverFailures
 from holdfast.services.kernel.drivers import SysfsDriverBinder
 from holdfast.services.kernel.linux_host import LinuxHost
 from holdfast.shared.linux import PciSysfs, SysfsError, write_text
-from holdfast.shared.pcie import Address, Identity
+from holdfast.shared.pcie import Address, Identity, Topology
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import Lease, LeaseList, Mode, Priority, Role, SavedFunction, Scope
 from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverResult, DriverStep, Vote
@@ -324,7 +324,10 @@ async def run_rebinds(binder, monkeypatch, lease_list):
         for _ in range(20):
             await asyncio.sleep(0.002)
 
-    fabric = SimpleNamespace(list_leases=list_leases)
+    async def read_topology():
+        return Topology()
+
+    fabric = SimpleNamespace(list_leases=list_leases, read_topology=read_topology)
     task = asyncio.create_task(pending.run(fabric, lambda call, execute: execute(call)))
     try:
         yield pending, wait_for_polls

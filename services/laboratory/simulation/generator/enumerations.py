@@ -39,7 +39,7 @@ async def _remove_and_rescan(kernel: SimulatedKernel, port: KernelPciDevice, act
     devices = kernel.devices
     card = devices.devices_below(port.address)
     for device in card:
-        device.was_disturbed = True
+        device.is_doomed = True
     for device in reversed(card):
         await devices.remove_device(device, by_holdfast=False)
     await asyncio.sleep(action.for_s)

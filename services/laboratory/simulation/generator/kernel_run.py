@@ -58,7 +58,7 @@ _QUIET_PERIOD_S: Final = 4.0  # longer than hotplug's debounce of a link change
 _FINAL_QUIET_PERIOD_S: Final = 6.5  # and than its wait for a second stage
 _SETTLE_TIMEOUT_S: Final = 200.0
 _RACE_WINDOW_S: Final = 0.003  # three config accesses: a write's precondition, its read, and the write
-_DISRUPTIVE_INJECTIONS: Final = frozenset({Injection.REMOVE, Injection.SWAP, Injection.LINK_FLAP})
+_SURVIVED_AFTER_S: Final = 3.0  # a removal that was decided during an outage has begun by then
 
 
 class KernelModeRun(SimulationRun):
@@ -79,6 +79,7 @@ class KernelModeRun(SimulationRun):
         )
         self._monitor = SlotMonitor(self._kernel, faults=self._has_faults)
         self._hold_violations: list[Violation] = []
+        self._last_trouble_at: dict[KernelPciDevice, float] = {}  # of the devices that have lost their link
         self._incarnations = IncarnationMonitor(self._kernel.devices, self._host.list_leases)
         self._kernel.devices.on_action = self._incarnations.check_action
 
@@ -159,8 +160,36 @@ class KernelModeRun(SimulationRun):
                 return False
         for device in self._kernel.devices.devices_below(inject.target):
             device.is_in_first_recovery &= is_recovering or device.was_disturbed
-            device.was_disturbed |= inject.what in _DISRUPTIVE_INJECTIONS
+            device.is_doomed |= inject.what in {Injection.REMOVE, Injection.SWAP}
+            if inject.what is Injection.LINK_FLAP:
+                self._note_lost_link(device)
         return True
+
+    def _note_lost_link(self, device: KernelPciDevice) -> None:
+        device.has_lost_link = True
+        self._last_trouble_at[device] = self.loop.now
+
+    def _forget_survived_outages(self) -> None:
+        """Stop excusing the removal of a device that works again, once nothing is left of its link's outage."""
+        devices = self._kernel.devices
+        for device, trouble_at in tuple(self._last_trouble_at.items()):
+            if not devices.is_registered(device):
+                del self._last_trouble_at[device]
+            elif not self._has_survived(device):
+                self._last_trouble_at[device] = self.loop.now
+            elif self.loop.now - trouble_at >= _SURVIVED_AFTER_S:
+                device.has_lost_link = False
+                del self._last_trouble_at[device]
+
+    def _has_survived(self, device: KernelPciDevice) -> bool:
+        devices = self._kernel.devices
+        path = [above.address for above in devices.path_to_root(device)]
+        slots = [self._kernel.hand_overs.open_slot(str(address)) for address in path if address in self._kernel.slots]
+        is_handled = self._kernel.is_idle and self._host.leased_ports().isdisjoint(path)
+        has_driver = device.driver is not None or device.function.spec.driver is None
+        works = has_driver and not (device.has_missed_reset or device.is_stopped or devices.has_lost_bars(device))
+        responds = all(devices.function_responds(item.address) for item in (device, *devices.devices_below(path[0])))
+        return is_handled and works and responds and all(slot.is_undisturbed() for slot in slots)
 
     def _is_driver_dead(self, function: Address) -> bool:
         return (device := self._kernel.devices.by_address.get(function)) is not None and device.is_dead
@@ -201,7 +230,7 @@ class KernelModeRun(SimulationRun):
             ]
         else:
             for device in affected:
-                device.was_disturbed = True
+                self._note_lost_link(device)
 
     async def _perform_action(self, action: PlannedAction) -> None:
         match action:
@@ -242,7 +271,7 @@ class KernelModeRun(SimulationRun):
         """Note a new device. A request to power off names the slot, so it applies to one that appears meanwhile."""
         self._incarnations.note_addition(device)
         path = {above.address for above in self._kernel.devices.path_to_root(device)}
-        device.was_disturbed |= not path.isdisjoint(self._host.list_switched_off())
+        device.is_doomed |= not path.isdisjoint(self._host.list_switched_off())
 
     def _may_log_have_overflowed(self) -> bool:
         """Return whether the log was flooded in a run in which it may not have been read for a while."""
@@ -280,8 +309,7 @@ class KernelModeRun(SimulationRun):
             if fabric != last_fabric:
                 self._monitor.restart_timeouts()
             last_fabric = fabric
-            if self._message_faults.lost_per_mille and not self._kernel.is_idle:
-                self._monitor.restart_unproven_pulls()
+            self._forget_survived_outages()
             if self._plan.mode is Mode.PROTECT:
                 self._monitor.check_slot_deadlines(
                     self.loop.now, self._host.leased_ports(), services_run=fabric_runs and self._is_running("hotplug")

@@ -37,7 +37,7 @@ class IncarnationMonitor:
             continues = lease.priority is Priority.HOLD and (has_procedure_started or failpoint == "recovery.started")
             if lease.id not in self._decided and lease.requested_by:  # a power-off: its card is meant to be removed
                 for device in self._devices.devices_below(lease.port):
-                    device.was_disturbed = True
+                    device.is_doomed = True
             if lease.id not in self._decided or continues:
                 devices = self._devices.by_address.values()
                 is_second_stage = lease.cause == Cause.SECOND_STAGE

@@ -42,10 +42,6 @@ class SlotMonitor:
         """Restart the heartbeat timeouts: the watchdog and a fabric that resumes each count from zero."""
         self._unattended_since.clear()
 
-    def restart_unproven_pulls(self) -> None:
-        """Restart the deadlines of slots without pins. A lost reading may have shown a link between two recoveries."""
-        self._pulled_since = {slot: at for slot, at in self._pulled_since.items() if self._do_pins_prove_pull(slot)}
-
     def check_slot_deadlines(self, now: float, leased: frozenset[Address], *, services_run: bool) -> None:
         """Take one sample. A slot below one of the `leased` ports waits for its lease to close.
 

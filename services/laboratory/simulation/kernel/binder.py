@@ -85,19 +85,6 @@ class DriverBinderModel:
                 return Refused(reason=Reason.STALE_DEVICE, message=str(stale))
             except _WriteFailedError:
                 return DriverResult(vote=Vote.DISCONNECT, driver=self._driver_name(call.function))
-            finally:
-                if not call.lease:
-                    self._note_unhandled_pins(call.function)
-
-    def _note_unhandled_pins(self, function: Address) -> None:
-        """For the checker: a late bind may enumerate a card before anyone has handled the change of its pins."""
-        device = self._devices.by_address.get(function)
-        for port in self._devices.path_to_root(device) if device is not None else ():
-            slot = port.function.spec.slot
-            has_pins = slot is not None and slot.out_of_band_presence
-            if has_pins and port.function.get_register(reg.SLOT_STATUS) & reg.SlotStatus.PRESENCE_CHANGED:
-                for below in self._devices.devices_below(port.address):
-                    below.was_disturbed = True
 
     async def read_device(self, function: Address) -> DeviceFacts | None:
         """Return the kernel's state of a function; None while the kernel blocks its config space."""

@@ -34,6 +34,7 @@ _SAVED_COMMON_REGISTERS: Final = (
 _NOWHERE: Final = Placement(None)
 _VENDOR_WITH_OWN_RESET: Final = 0x1425  # Chelsio (pci_dev_reset_methods)
 _IDS_WITHOUT_FLR: Final = (0x1022, 0x7901)  # quirk_no_flr
+_SWAP_REMOVAL_S: Final = 5.0  # from a release until a drive that may have been swapped is removed
 _NEW_FOR_S: Final = 1.5
 _BAR_MOVE_BIT: Final = 0x8_0000  # half of the smallest bridge window
 _SUSPEND_INTERVAL_S: Final = 1.0
@@ -56,7 +57,8 @@ class KernelPciDevice:
     resets_known_to_driver: int = 0  # of the function's resets, those after which its driver has set it up
     is_stopped: bool = False  # its driver was notified of a fatal error, and has neither resumed nor been restarted
     was_left_waiting: bool = False  # its driver was notified of a non-fatal error, and the recovery has failed
-    was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
+    is_doomed: bool = False  # its card was pulled or swapped, or a user has asked for its removal
+    has_lost_link: bool = False  # outside a hold, and it has not worked for a while since
     added_at: float = -inf
     # It was contained so soon after `added_at` that no service may have read its serial number. This ends with that
     # recovery, unless the card was disturbed during it.
@@ -65,10 +67,14 @@ class KernelPciDevice:
     recovery_failed: bool = False
     contained_at: float = inf  # of a port that would hide the swap of a drive: the start of its last containment
     released_at: float = inf  # and its end
-    was_unbound_dead: bool = False  # its driver had given up when it was last unbound, or seemed to have
-    awaits_probe: bool = False  # a slow scan has listed it; sysfs shows the same after a probe that has failed
+    was_unbound_dead: bool = False  # its driver had given up when it was last unbound
     has_failed_restart: bool = False  # at any time
     link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
+
+    @property
+    def was_disturbed(self) -> bool:
+        """Whether the run has given a reason to remove it."""
+        return self.is_doomed or self.has_lost_link
 
     @property
     def is_storage(self) -> bool:
@@ -348,8 +354,6 @@ class KernelDeviceList:
             added: list[KernelPciDevice] = []
             await self._scan_below(bridge, added)
             if assignment_delay_s:
-                for device in added:
-                    device.awaits_probe = True
                 endpoints = [device.address for device in added if not device.function.spec.is_bridge]
                 for address, register in product(endpoints, (reg.COMMAND, *reg.BAR)):
                     self.write_register(address, register, 0)
@@ -357,7 +361,6 @@ class KernelDeviceList:
                 for address in endpoints:
                     self.restore_config_space(address)
             for device in added:
-                device.awaits_probe = False
                 _probe(device)
                 if device.driver is not None:
                     self.move_bar(device)
@@ -408,7 +411,7 @@ class KernelDeviceList:
         """Record when a port was contained, if nothing would show the swap of a drive below it."""
         slot = port.function.spec.slot
         has_drive = any(device.is_storage for device in self.devices_below(port.address))
-        is_hidden = self.has_drive_in_bay(port.address) or (has_drive and slot and not slot.out_of_band_presence)
+        is_hidden = self.has_drive_in_bay(port.address) or (has_drive and slot and not slot.has_working_pins)
         port.contained_at = asyncio.get_running_loop().time() if is_hidden else inf
         port.released_at = inf
         for device in self.devices_below(port.address):
@@ -424,10 +427,10 @@ class KernelDeviceList:
         now = asyncio.get_running_loop().time()
         # Nothing shows a swap in a bay or without pins, so the card gets only the time that pciehp gives it (row K25).
         above = (port for port in self.path_to_root(top) if port is not top)
-        may_hide_swap = any(min(now, port.released_at) - port.contained_at >= LINK_RECOVERY_S for port in above)
+        recent = (port for port in above if now - port.released_at < _SWAP_REMOVAL_S)
+        hiding = [port for port in recent if min(now, port.released_at) - port.contained_at >= LINK_RECOVERY_S]
         for device in devices:
-            driver = device.function.spec.driver
-            device.was_unbound_dead |= device.awaits_probe and driver is not None and driver.name == "nvme"
+            may_hide_swap = any(device.added_at < port.contained_at for port in hiding)
             if not (device.removing or device.was_disturbed or device.recovery_failed or may_hide_swap):
                 path = tuple(self.path_to_root(device))
                 self.needless_removals.append(NeedlessRemoval(now, device, by_holdfast, path))

@@ -51,7 +51,8 @@ def test_the_slots_of_the_drives_have_their_files_and_raise_no_alarm(drives):
     for bay in BAYS:
         drives.find_disk(bay)
         slot = drives.guest.run(f"dirname $(grep -l {bay.drive[:-2]} /sys/bus/pci/slots/*/address)")
-        assert {"power", "attention"} <= {*drives.guest.run(f"ls {slot}").split()}
+        files = {"power", "attention"} if bay is PINS else {"power"}  # the other has no attention indicator
+        assert files <= {*drives.guest.run(f"ls {slot}").split()}
         assert "it holds a drive" in str(drives.holdfast.port_reports()[bay.port])
     checks = {check["name"]: check["grade"] for check in drives.holdfast.run_json("doctor")}
     assert [checks[name] for name in ("drives", "service fabric", *(f"port {bay.port}" for bay in BAYS))] == ["ok"] * 4

@@ -60,7 +60,6 @@ async def find_risks(
     uses = await QueryDeviceUses(tuple(sorted(checked)), claim_for=request.id if claims_disks else None)
     return (
         *_list_use_risks(uses, request.intent, affected),
-        *_list_displays(topology, checked),
         *peers,
         *_list_other_halves(topology, port, request.intent),
         *_list_virtual_channel_risks(state, request.intent, port, affected),
@@ -103,13 +102,6 @@ def _list_use_risks(uses: Sequence[Use], intent: Intent, affected: Collection[Ad
         yield Risk(_RISK_BY_USE_KIND.get(use.kind, RiskKind.USE), description, applies, use)
         if use.is_vital and (intent.unbinds_drivers or intent.cuts_power):
             yield Risk(RiskKind.ONLY_COPY, description, applies)
-
-
-def _list_displays(topology: Topology, functions: Collection[Address]) -> Iterator[Risk]:
-    """Let the override `console` match any display. Up to 0.11.0, a boot display without a console needed it too."""
-    for function in (item.address for item in topology if item.address in functions and item.identity.is_display):
-        use = Use(function=function, kind=UseKind.CONSOLE, name=UseKind.CONSOLE)
-        yield Risk(RiskKind.USE, f"{function}: a display", applies=False, use=use)
 
 
 def _list_surviving_kinds(function: Address | None, uses: Sequence[Use]) -> frozenset[UseKind]:
@@ -222,10 +214,9 @@ def _list_virtual_channel_risks(
 ) -> Iterator[Risk]:
     advice = "Use --method kernel" if state.topology.has_kernel else ""
     for function in state.topology.descendants(port) or (state.topology.get(port),):
-        uses_channels = _uses_virtual_channels(state, function)
-        if uses_channels or function.capabilities.multi_function_vc:  # up to 0.11.0, that alone needed the override
+        if _uses_virtual_channels(state, function):
             why = f"{function.address} may use several virtual channels, whose arbitration Holdfast cannot restore"
-            applies = uses_channels and function.address in affected and function.address != intent.kernel_reset
+            applies = function.address in affected and function.address != intent.kernel_reset
             yield Risk(RiskKind.VIRTUAL_CHANNELS, why, applies, advice=advice)
 
 

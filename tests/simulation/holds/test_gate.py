@@ -169,11 +169,6 @@ async def test_two_nics_with_one_unlisted_placeholder_are_switched_off_without_a
         assert code == 0, output
 
 
-async def test_the_override_console_matches_a_display_that_has_none():
-    async with start_host(make_gpus(1, _L4), Mode.GUARD) as host:
-        assert (await host.run("reset", CARD, "--dry-run", "--override", "console")).exit_code == 0
-
-
 @pytest.mark.parametrize("mode", [Mode.PROTECT, Mode.GUARD])
 @pytest.mark.parametrize("stopped", [None, "kernel"])
 async def test_a_gpu_that_has_dropped_out_is_still_a_peer(mode, stopped):

@@ -71,7 +71,8 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     may_need_repair: bool = False  # it may have left the card unconfigured, and nothing has happened to it since
     # Why functions did not work after a logged success; None until their drivers have been read.
     driver_failures: Mapping[Address, str] | None = None
-    dead_since: frozenset[Address] = frozenset()  # their driver has given up, in this recovery or in a later one
+    bindings: Mapping[Address, int] = {}  # of its functions' drivers, as last confirmed before its end
+    unverified: frozenset[Address] = frozenset()  # later events hide whether their drivers have survived it
     sent_at_by_event: Mapping[str, datetime] = {}  # NATS has very likely stored these events
     is_published: bool = False
     trace_id: str | None = None

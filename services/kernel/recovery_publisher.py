@@ -187,9 +187,9 @@ class RecoveryPublisher:
             failures = recovery.driver_failures
             if failures is None:  # a successor must publish the same result, whatever the drivers have done since
                 failures = await self._find_failed_drivers(recovery, may_unbind)
-                recovery = replace(recovery, dead_since=await self._find_dead_since(recovery, failures))
+                recovery = replace(recovery, unverified=await self._find_unverified(recovery, failures))
                 self._recoveries.record_progress(
-                    progress.sequence, driver_failures=failures, dead_since=recovery.dead_since
+                    progress.sequence, driver_failures=failures, unverified=recovery.unverified
                 )
             self._publish(recovery, _make_closed_event(recovery, failures), progress.lease_id)
         while self._context.bus.statistics().events_pending:  # noqa: ASYNC110
@@ -215,16 +215,22 @@ class RecoveryPublisher:
                 await asyncio.sleep(_POLL_S)
         return {function: why for function, why in failures.items() if why}
 
-    async def _find_dead_since(self, recovery: KernelRecovery, failed: Collection[Address]) -> frozenset[Address]:
-        """Return the functions that have had a later recovery, and whose driver has given up by now."""
-        dead = set()
-        for function, verdict in recovery.verdicts.items():
-            is_followed = self._last_sequence_by_function.get(function, 0) > recovery.sequence
-            if is_followed and verdict is Verdict.KEPT and function not in failed:
+    async def _find_unverified(self, recovery: KernelRecovery, failed: Collection[Address]) -> frozenset[Address]:
+        """Return the functions whose present state does not show that their driver has survived a logged success.
+
+        If the log is read late, a dead driver may have been replaced, or may have died only in a later recovery. Test:
+        test_late_reader.py.
+        """
+        unverified = set()
+        kept = (item for item, verdict in recovery.verdicts.items() if verdict is Verdict.KEPT and item not in failed)
+        for function in kept:
+            if recovery.bindings.get(function) not in {None, self._kernel.binding_id(function)}:
+                unverified.add(function)
+            elif self._last_sequence_by_function.get(function, 0) > recovery.sequence:
                 facts = await self._kernel.drivers.read_device(function)
                 if facts is not None and _judge_after_recovery(facts).condition is Condition.GAVE_UP:
-                    dead.add(function)
-        return frozenset(dead)
+                    unverified.add(function)
+        return frozenset(unverified)
 
     def _publish(self, recovery: KernelRecovery, data: EventData, lease: str | None = None) -> None:
         sent = (self._recoveries.state.find(recovery.sequence) or recovery).sent_at_by_event
@@ -359,10 +365,10 @@ def _make_closed_event(recovery: KernelRecovery, failures: Mapping[Address, str]
     elif recovery.result is Verdict.FAILED and not (why or recovery.was_reset or recovery.cause is None):
         why = "the kernel has given up, and has reset nothing"
     elif recovery.failed_by_other:
-        why = "of two overlapping recoveries one has failed, and the kernel log does not show which"
-    elif recovery.dead_since:
-        why = "a driver has given up, and it is not known whether in this recovery or in a later one"
-    unknown = recovery.failed_by_other | recovery.dead_since
+        why = "a driver was not resumed, and the kernel log does not show by which of two overlapping recoveries"
+    elif recovery.unverified:
+        why = "the kernel has logged a success, but a driver was replaced or had given up before its state was read"
+    unknown = recovery.failed_by_other | recovery.unverified
     verdicts = {str(function): verdict for function, verdict in recovery.verdicts.items() if function not in unknown}
     verdicts |= dict.fromkeys(map(str, failures), Verdict.FAILED)
     return RecoveryClosed(verdicts=verdicts, duration_s=recovery.duration_s, why=describe_failures(failures) or why)

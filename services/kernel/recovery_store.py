@@ -180,6 +180,8 @@ class RecoveryStore:
             if not (recovery.is_running or recovery.is_skipped or self._is_superseded(recovery.ended_at)):
                 self.failures.on_recovery_ended(recovery)
                 self.departures = self.departures.with_recovery(recovery)
+                bindings = {item: self.failures.confirmed_bindings.get(item, 0) for item in recovery.functions}
+                self.state = self.state.with_recovery(msgspec.structs.replace(recovery, bindings=bindings))
             if self.is_looking_back and not recovery.is_running:
                 self.state = self.state.with_recovery(msgspec.structs.replace(recovery, is_published=True))
             elif not self.is_looking_back:

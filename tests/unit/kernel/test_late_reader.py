@@ -390,3 +390,13 @@ async def test_earlier_recovery_of_a_series_is_not_kept_if_the_driver_has_given_
     rig.process.send_signal(signal.SIGCONT)
     await asyncio.sleep(30)
     assert [verdict for _, verdict in list_recorded(rig)] == verdicts
+
+
+async def test_recovery_is_not_kept_on_the_evidence_of_a_later_driver(rig):
+    rig.add_drive()
+    rig.process.send_signal(signal.SIGSTOP)
+    await recover(rig, "dpc", "kept")
+    rig.bind()
+    rig.process.send_signal(signal.SIGCONT)
+    await asyncio.sleep(30)
+    assert list_recorded(rig) == [("dpc", None)]

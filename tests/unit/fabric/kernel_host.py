@@ -114,7 +114,8 @@ class KernelHost(HardwareWithKernel):
             return await remove(address, incarnation)
 
         async def record_hand_over(port, action, card, **options):
-            if card or action is not HandOverAction.KEEP:  # otherwise it is a plain bind
+            is_plain_bind = action is HandOverAction.KEEP and (options.get("ends_lease") or not card)
+            if not is_plain_bind:
                 self.handed_over.append((port, action))
             await hand_over(port, action, card, **options)
 

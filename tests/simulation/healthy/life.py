@@ -55,6 +55,18 @@ class Life(msgspec.Struct, frozen=True):
     completion_timeout_s: float
 
 
+def generate_life_on_any_host(seed):
+    """Return a life with traits, on a kernel before or since 6.16, and with or without the override `drive`."""
+    life = generate_life_with_traits(seed)
+    rng = random.Random(f"{seed} slot choice")  # noqa: S311 - reproducibility, not secrecy
+    kernel = msgspec.structs.replace(
+        life.plan.protect,
+        protects_drives=rng.random() < 0.6,
+        ignores_own_resets=life.plan.protect.has_new_uevents or rng.random() < 0.2,
+    )
+    return msgspec.structs.replace(life, plan=msgspec.structs.replace(life.plan, protect=kernel))
+
+
 def generate_life_with_traits(seed):
     """Return the life of a campaign: its hardware does not forgive."""
     life = generate_life(seed)

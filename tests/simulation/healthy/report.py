@@ -2,13 +2,13 @@
 
 from holdfast.shared.history.printing import format_event_verbose
 
-from .life import generate_life_with_traits
+from .life import generate_life_on_any_host
 from .run import live, shrink
 
 
 def describe_failure(seed, *, in_full=False):
     """Return the violations, and the fewest actions that cause one; an empty string if there is none."""
-    if not live(life := generate_life_with_traits(seed)):
+    if not live(life := generate_life_on_any_host(seed)):
         return ""
     life, runs = shrink(life), []
     lines = [f"seed {seed}: {'; '.join(map(str, live(life, runs.append)))}", *map(repr, life.plan.actions)]

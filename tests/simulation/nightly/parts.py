@@ -4,7 +4,7 @@ from holdfast.services.laboratory.simulation.generator.campaign import generate_
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
 from holdfast.services.laboratory.simulation.generator.plan import encode_plan
 from holdfast.shared.protocol.fabric import Mode
-from tests.simulation.healthy.life import generate_life_with_traits
+from tests.simulation.healthy.life import generate_life_on_any_host
 from tests.simulation.healthy.run import live
 from tests.simulation.sweep.cases import list_all_cases, run_case
 
@@ -20,7 +20,7 @@ def list_seeds(part, wanted):
 
 def run_seed(part, seed):
     if part == "healthy":
-        violations = live(generate_life_with_traits(seed))
+        violations = live(generate_life_on_any_host(seed))
         return Result(part, seed, *violations[:1])
     if part == "sweep":
         return Result(part, seed, *run_case(list_all_cases()[seed])[:1])

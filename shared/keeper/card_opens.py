@@ -79,7 +79,8 @@ class CardOpenWatch:
             if events & _IN_OPEN and not events & _IN_ISDIR:
                 node = self._directory_by_watch[watch] / name
                 with contextlib.suppress(OSError):
-                    yield may_lead_to_card(str(node), node, self._ports)
+                    # Other programs open loop, md and IPMI nodes all the time, and would prolong the hold for ever.
+                    yield may_lead_to_card(str(node), node, self._ports, counts_untied=name.startswith("nvidia"))
             else:
                 yield bool(events & (_IN_CLOSE_WRITE | _IN_Q_OVERFLOW))
 

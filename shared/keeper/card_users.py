@@ -41,8 +41,11 @@ def _list_files(process: Path) -> Iterator[tuple[str, Path]]:
         yield name, process / "root" / name.lstrip("/")
 
 
-def may_lead_to_card(name: str, file: Path, ports: Collection[str]) -> bool:
-    """Return whether a file may belong to a device below one of these ports. `file` leads to it. Raises OSError."""
+def may_lead_to_card(name: str, file: Path, ports: Collection[str], *, counts_untied: bool = True) -> bool:
+    """Return whether a file may belong to a device below one of these ports. `file` leads to it. Raises OSError.
+
+    `counts_untied`: the answer for a node that sysfs ties to no PCI device.
+    """
     if name.startswith(_PATHS_TO_ANY_CARD):
         return True
     if name.startswith("/sys/"):
@@ -61,4 +64,6 @@ def may_lead_to_card(name: str, file: Path, ports: Collection[str]) -> bool:
     else:
         return False
     device = Path(f"/sys/dev/{kind}/{major}:{minor}").resolve().parts
-    return any(port in device for port in ports) or not any(part.startswith("pci") for part in device)
+    return any(port in device for port in ports) or (
+        counts_untied and not any(part.startswith("pci") for part in device)
+    )

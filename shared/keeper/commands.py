@@ -215,7 +215,7 @@ class ToolKeeper:
             is_wait_over = self._forwarded_signal or waited_s >= wait_s
             if is_wait_over and all(process.session_id != session for process in running):
                 users = [(item.pid, item.name) for item in running if may_use_card(item.pid, self._plan.ports)]
-                if not users and time.monotonic() - opened_at < wait_s:
+                if not (users or self._forwarded_signal) and time.monotonic() - opened_at < wait_s:
                     users = [(item.pid, item.name) for item in running]
                 if not users:
                     return StepResult.EXITED if self._forwarded_signal else StepResult.LEFT_DAEMON_RUNNING

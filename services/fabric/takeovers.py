@@ -390,7 +390,9 @@ async def _set_enables(port: Function) -> int:
         enables |= reg.SlotControl.LINK_STATE_CHANGED_ENABLE.value
     if enables & ~view.register_value(reg.SLOT_CONTROL):
         await RunOperations((modify_op(port, reg.SLOT_CONTROL, mask=enables, value=enables),))
-    return enables
+    # Some ports ignore that bit (test_a_port_that_ignores_the_link_enable_does_not_count_as_masked).
+    (control,) = await run_operations((read_op(port, reg.SLOT_CONTROL),))
+    return enables & control if is_answered(control) else 0
 
 
 async def _uses_msi(port: Function) -> bool:

@@ -23,7 +23,7 @@ from holdfast.services.fabric.rules.gate import (
     list_unmatched_overrides,
 )
 from holdfast.services.fabric.rules.gate_refusals import describe_system_risk, make_gate_refusal
-from holdfast.services.fabric.rules.masking import find_power_transition_refusal
+from holdfast.services.fabric.rules.masking import find_power_transition_refusal, find_switched_off_refusal
 from holdfast.services.fabric.rules.modes import find_kernel_busy_refusal, find_mode_refusal, find_second_stage_refusal
 from holdfast.services.fabric.rules.orphans import find_needless_repair_refusal
 from holdfast.services.fabric.rules.quarantine import find_quarantine_refusal
@@ -209,8 +209,14 @@ async def check_quarantine(candidate: Candidate) -> Refused | None:
 
 
 async def check_maskable(candidate: Candidate) -> Refused | None:
-    """Refuse a hold that needs registers which Holdfast may not write."""
-    return find_error_reporting_refusal(candidate.state, candidate.request)
+    """Refuse a hold that needs registers which Holdfast may not write, and a mask whose end would switch a slot on."""
+    state, request = candidate.state, candidate.request
+    if refusal := find_error_reporting_refusal(state, request):
+        return refusal
+    is_new = candidate.existing is None and state.topology.kernel_recovers
+    if is_new and classify_operation(request) in {GatedOperation.HOLD, GatedOperation.RESET}:
+        return await find_switched_off_refusal(state, request, candidate.port)
+    return None
 
 
 _ACTIVITY_BY_PRIORITY: Final = {

@@ -9,7 +9,14 @@ from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import Address, Function, Owner, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.config_access import RunOperations, modify_op, read_op, run_in_lockstep, run_operations
+from holdfast.shared.protocol.config_access import (
+    RunOperations,
+    modify_op,
+    read_op,
+    read_port_view,
+    run_in_lockstep,
+    run_operations,
+)
 from holdfast.shared.protocol.events import MaskedSlot
 from holdfast.shared.protocol.fabric import Open, Operation, PortService, SavedSlot, Scope, Verb
 from holdfast.shared.recovery import DPC_TRIGGER_ENABLES, has_native_hotplug
@@ -148,6 +155,20 @@ async def find_power_transition_refusal(state: FabricState, request: Open, port:
                 "or its attention button was pressed"
             )
             return make_refusal(Reason.LEASE_CONFLICT, why)
+    return None
+
+
+async def find_switched_off_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
+    """Refuse to take a slot from pciehp that is off on request. The next bind would switch its card on."""
+    if request.scope is Scope.NO_MASK:
+        return None
+    topology = state.topology
+    for slot in (slot for slot in topology.hotplug_slots(port) if slot.address in state.switched_off_ports):
+        if topology.control(slot.address).hotplug is Owner.KERNEL and not topology.children(slot.address):
+            view = await read_port_view(slot)
+            if view is not None and view.presence_detected:
+                why = f"{slot.address} is off on request, and pciehp would switch it on again afterwards"
+                return make_refusal(Reason.POLICY, f"{why}; pull its card, or run `holdfast power on {slot.address}`")
     return None
 
 

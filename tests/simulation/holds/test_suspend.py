@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from holdfast.services.laboratory.simulation.kernel.devices import wait_until
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulated import simulated
 from tests.topologies import card, port
@@ -35,3 +37,18 @@ async def test_suspend_is_refused_at_once_under_a_hold(monkeypatch, slot):
         await host.hold([CARD, "--drivers", "keep"], tool)
         await suspend()
     assert answers == [False, True]
+
+
+async def test_suspend_waits_for_a_reset_in_a_slot_that_stays_with_pciehp(monkeypatch):
+    preparations = []
+
+    async def watch_suspends(_kernel, preparing):
+        preparations.append(preparing)
+
+    monkeypatch.setattr(SimulatedKernel, "watch_suspends", watch_suspends)
+    async with start_host(Shape(port(1, dpc=True, slot={"number": 1}) + card(1), PORT, CARD), Mode.PROTECT) as host:
+        reset = asyncio.create_task(host.run("reset", CARD, "--yes", "--method", "bus"))
+        assert await wait_until(host.host.leased_ports, 10)
+        async with preparations[-1]() as may_sleep:
+            assert (may_sleep, host.kernel.has_pciehp(Address.parse(PORT))) == (True, True)
+        await reset

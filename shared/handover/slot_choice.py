@@ -212,9 +212,17 @@ def _describe_drive_gain(gain: str, slot: SlotTraits, kernel: KernelTraits) -> t
     return f"{gain}, in which {when_lost} removes it unless the slot has presence pins", is_lost
 
 
+def _qualify_gain(slot: Address, choices: Mapping[Address, SlotChoice], topology: Topology) -> SlotChoice:
+    chosen = choices[slot]
+    above = (port for port in topology.path_to_root(slot)[1:] if port in choices)
+    if chosen.gain and (port := next((port for port in above if choices[port].choice is Choice.DRIVE), None)):
+        return chosen._replace(gain=f"{chosen.gain}, unless pciehp removes the switch in slot {port}")
+    return chosen
+
+
 def leave_slots_above(choices: Mapping[Address, SlotChoice], topology: Topology) -> dict[Address, SlotChoice]:
     """Return the choices with each slot above one of pciehp's left to pciehp too. Slots are chosen as subtrees."""
-    result = dict(choices)
+    result = {slot: _qualify_gain(slot, choices, topology) for slot in choices}
     for slot, below in choices.items():
         for bridge in topology.ancestors(slot) if below.choice is not Choice.PROTECTED else ():
             if (above := result.get(bridge.address)) is not None and above.choice is Choice.PROTECTED:

@@ -27,6 +27,8 @@ from .rebinds import PendingRebinds
 from .router import KernelEventRouter
 
 SERVICE_NAME: Final = "kernel"
+_OWNER_POLL_S: Final = 0.25
+_MAX_OWNER_POLLS: Final = 8
 _SLOT_REQUEST_NAMES: Final = ("power_on", "power_off", "status")
 
 
@@ -90,7 +92,7 @@ class KernelEndpoints:
             return
         _, _, token, _, verb = request.subject.split(".")
         with contextlib.suppress(AddressError):
-            if self._host.is_taken_from_kernel(Address.parse(token)):
+            if await self._is_left_to_hotplug(Address.parse(token)):
                 request.leave_to_other_service()
                 return
         message = cast("SlotRequest", request.message)
@@ -103,6 +105,20 @@ class KernelEndpoints:
             await self._router.slot_switch.switch(report, message, request.respond, on=verb == "power_on")
         else:
             await request.respond(await self._refuse_power_request(report, verb, message))
+
+    async def _is_left_to_hotplug(self, port: Address) -> bool:
+        """Hotplug may be the first to see that a slot has returned to pciehp. Neither service would then reply."""
+        if self._context.settings.mode is Mode.PROTECT and self._kernel.has_pciehp(port):
+            for _ in range(_MAX_OWNER_POLLS):
+                if not self._host.is_taken_from_kernel(port) or await self._is_still_chosen(port):
+                    break
+                await asyncio.sleep(_OWNER_POLL_S)
+        return self._host.is_taken_from_kernel(port)
+
+    async def _is_still_chosen(self, port: Address) -> bool:
+        with contextlib.suppress(BusError, RefusedError):
+            return (await self._fabric.read_topology()).control(port).is_protected
+        return True
 
     async def _report_all_slots(self) -> Message:
         try:

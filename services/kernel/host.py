@@ -13,7 +13,7 @@ from holdfast.shared.health.device_state import Condition, judge_device
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
 from holdfast.shared.protocol.config_access import read_op
 from holdfast.shared.protocol.events import FOUND_AT_STARTUP, EventData, RecoveryClosed, RecoveryStarted, SlotButton
-from holdfast.shared.protocol.fabric import LeaseList, Verdict
+from holdfast.shared.protocol.fabric import HandOverState, LeaseList, Verdict
 from holdfast.shared.protocol.requests import Cause, DriverCall, SlotReport, SlotState
 from holdfast.shared.runtime import Actor, BusError
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
@@ -33,6 +33,7 @@ _MAX_RESCAN_BACKOFF_S: Final = 5.0  # while the fabric is unreachable or has not
 _RESCAN_EVENT: Final = KernelEvent(kind=KernelEventType.EVENTS_LOST)
 _RESET_EVENT_TYPES: Final = frozenset({KernelEventType.RESET_STARTED, KernelEventType.RESET_DONE})
 _SLOT_REPORT_TYPES: Final = frozenset({KernelEventType.LINK_CHANGE_IGNORED, KernelEventType.POWER_FAULT})
+_NEW_CARD_POLL_S: Final = 0.5
 _PCIEHP_EVENT_TYPES: Final = frozenset({KernelEventType.SLOT_CHANGED, KernelEventType.BUTTON_PRESSED})
 _DEVICE_EVENT_TYPES: Final = frozenset({KernelEventType.DEVICES_CHANGED, KernelEventType.DEVICE_REMOVED})
 
@@ -47,6 +48,7 @@ class KernelEventActor(Actor[KernelEvent]):
         self._context = context
         self._fabric = FabricReader(context.bus, context.host)
         self._devices = DeviceReconciler(context, kernel)
+        self._kernel = kernel
         self._drivers = kernel.drivers
         self._recoveries = recoveries
         self._leases = leases
@@ -91,7 +93,9 @@ class KernelEventActor(Actor[KernelEvent]):
         path = self._topology.path_to_root(port)
         lease = next((candidate.id for candidate in lease_list.leases if candidate.port in path), None)
         devices = self._devices.devices_below(function)
-        state = derive_slot_state(view, self._slot_snapshot_by_port.get(port), has_devices=bool(devices)).state
+        state = derive_slot_state(
+            view, self._slot_snapshot_by_port.get(port), has_devices=bool(devices or self._topology.children(port))
+        ).state
         return SlotReport(port=port, slot_number=function.slot_number, state=state, devices=devices, lease=lease)
 
     async def dismiss_lost_card(self, port: Address) -> bool:
@@ -154,12 +158,31 @@ class KernelEventActor(Actor[KernelEvent]):
             # Hotplug may have the slot by now, and then maintains the record of the new function.
             await self._refresh_topology()
         if address is not None and self.is_taken_from_kernel(address):
-            if event.kind in _DEVICE_EVENT_TYPES and self._topology.kernel_recovers:
-                await self._refresh_topology()
-            if event.kind in _PCIEHP_EVENT_TYPES and self._topology.kernel_recovers:
-                await self._follow_pciehp_at_chosen_slot(address, event)
+            await self._follow_chosen_slot(address, event)
+        else:
+            await self._sync_after_event(event)
+
+    async def _follow_chosen_slot(self, address: Address, event: KernelEvent) -> None:
+        """Handle an event at a slot whose records the hotplug service keeps."""
+        if not self._topology.kernel_recovers:
             return
-        await self._sync_after_event(event)
+        if event.kind in _DEVICE_EVENT_TYPES:
+            await self._refresh_topology()
+        if event.kind in _PCIEHP_EVENT_TYPES:
+            await self._follow_pciehp_at_chosen_slot(address, event)
+        elif event.kind is KernelEventType.DEVICES_CHANGED and self.is_taken_from_kernel(address):
+            self._repeat_while_slot_may_return(address, event)
+        elif event.kind is KernelEventType.DEVICES_CHANGED:
+            await self._sync_after_event(event)
+
+    def _repeat_while_slot_may_return(self, function: Address, event: KernelEvent) -> None:
+        """Handle a new function's event again soon. If it is a drive, the fabric gives its slot up without any uevent.
+
+        See test_a_drive_that_follows_a_nic_is_recorded_at_once.
+        """
+        slot = self._find_slot_above(function)
+        if slot is not None and self._kernel.has_pciehp(slot.address) and self._devices.is_enumerated(function):
+            self._schedule_delayed_event(("new card", slot.address), event, _NEW_CARD_POLL_S)
 
     def _is_late_removal(self, event: KernelEvent) -> bool:
         """Return whether an event is the removal of a function that the kernel has added again since."""
@@ -315,8 +338,8 @@ class KernelEventActor(Actor[KernelEvent]):
             self._leases.set_slot_operation(port.address, in_progress=removal_blocked)
             return
         previous = self._slot_snapshot_by_port.get(port.address)
-        has_devices = bool(self._devices.devices_below(port))
-        current = derive_slot_state(view, previous, has_devices=has_devices)
+        devices = self._devices.devices_below(port)
+        current = derive_slot_state(view, previous, has_devices=bool(devices))
         for event_data in slot_change_events(view, previous, current, why, link_down_logged=link_down_logged):
             self._context.events.publish(event_data, port.address)
         self._slot_snapshot_by_port[port.address] = current
@@ -324,8 +347,11 @@ class KernelEventActor(Actor[KernelEvent]):
             port.address,
             leaving=view.is_card_apparently_absent or not current.link_up or current.state in POWERING_OFF_STATES,
         )
-        is_used_again = view.powered and (has_devices or view.is_card_apparently_absent)
-        if port.address in lease_list.switched_off and is_used_again and not lease_list.leases:
+        is_used_again = view.powered and (
+            any(map(self._devices.is_enumerated, devices)) or view.is_card_apparently_absent
+        )
+        is_idle = not lease_list.leases and lease_list.hand_over_state is not HandOverState.RUNNING
+        if port.address in lease_list.switched_off and is_used_again and is_idle:
             self._leases.clear_switched_off(port.address)
         in_progress = removal_blocked or current.state not in STEADY_STATES
         self._leases.set_slot_operation(port.address, in_progress=in_progress)

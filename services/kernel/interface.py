@@ -96,6 +96,9 @@ class HostKernel(Protocol):
     def find_slot_name(self, port: Address) -> str | None:
         """Return the name of a port's slot in /sys/bus/pci/slots; None while it has no entry."""
 
+    def has_pciehp(self, port: Address) -> bool:
+        """Return whether pciehp is bound to a port."""
+
     def has_function(self, function: Address) -> bool:
         """Return whether the kernel has enumerated this function."""
 

@@ -58,13 +58,15 @@ class KernelActivityLeases:
 
     def clear_switched_off(self, port: Address) -> None:
         """Have the fabric forget that a slot is off on request. If that fails, the next scan repeats it."""
-        start_tracked_task(self._tasks, self._clear_switched_off(port))
+        start_tracked_task(self._tasks, self.refresh_slot(port, clears_switched_off=True))
 
-    async def _clear_switched_off(self, port: Address) -> None:
+    async def refresh_slot(self, port: Address, *, clears_switched_off: bool = False) -> None:
+        """Open and close a lease, which makes the fabric read the slot's card again. A busy slot is skipped."""
         reply = await self.try_open(self.make_open_command(port, Priority.SLOT_OPERATION, Cause.SLOT_OPERATION))
         if isinstance(reply, Opened):
             async with self.hold(reply) as handle:
-                await self.fabric.execute(handle, (), switched_off=False)
+                if clears_switched_off:
+                    await self.fabric.execute(handle, (), switched_off=False)
 
     def slot_lease_id(self, port: Address) -> str | None:
         """Return the id of the lease for the kernel's current operation on a slot, or None."""

@@ -117,6 +117,9 @@ class LinuxHost:
         entry = SysfsSlot(self._files.root, str(port)).find_entry()
         return None if entry is None else entry.name
 
+    def has_pciehp(self, port: Address) -> bool:
+        return SysfsSlot(self._files.root, str(port)).has_pciehp
+
     def has_function(self, function: Address) -> bool:
         return self._files.device_inode(function) is not None
 

@@ -33,6 +33,7 @@ from .driver_resets import DriverResetReporter
 from .errors import ErrorRateLimiter
 from .event_data import make_error_event
 from .events import KernelEvent, KernelEventType
+from .firmware_watch import watch_firmware
 from .host import KernelEventActor
 from .interface import HostKernel
 from .leases import KernelActivityLeases
@@ -69,6 +70,7 @@ class KernelEventRouter:
         self._blocked_calls = BlockedCallWatch(kernel)
         self._driver_resets = DriverResetReporter(context, kernel)
         self.cards: Final = CardWatch(context, kernel, recoveries, self._read_recovery_results)
+        self._mode = context.settings.mode
         self._kernel = kernel
         self._links = links
         self._on_log_line = on_log_line
@@ -80,6 +82,8 @@ class KernelEventRouter:
             async with asyncio.TaskGroup() as tasks:
                 for part in (self._reader, self._publisher, self._blocked_calls, self.actor, self.cards):
                     tasks.create_task(part.run())
+                if self._mode is Mode.PROTECT:
+                    tasks.create_task(watch_firmware(self._kernel, self._leases))
         finally:
             self._recoveries.close()
             self._errors.flush_and_close()

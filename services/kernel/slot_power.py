@@ -44,7 +44,8 @@ class SlotSwitch:
         """Reply once the request is accepted or refused, and return when pciehp has finished."""
         port = report.port
         changing = SlotState.POWER_ON if on else SlotState.POWER_OFF
-        if self._state_by_port.get(port) is changing or (on and report.state in {SlotState.ON, changing}):
+        is_on = report.state is SlotState.POWER_ON or (report.state is SlotState.ON and bool(report.devices))
+        if self._state_by_port.get(port) is changing or (on and is_on):
             await respond(self.add_progress(report))
             return
         command = self._leases.make_open_command(port, Priority.SLOT_OPERATION, Cause.SLOT_OPERATION)

@@ -76,6 +76,9 @@ def plan_hand_over(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverSte
     if action is HandOverAction.POWER_ON:
         if slot.has_power_controller and slot.is_powered and not slot.has_devices:
             return bind or (HandOverStep.POWER_OFF, HandOverStep.POWER_ON)
+        if slot.has_pciehp and slot.has_card and slot.is_powered and not slot.has_devices:
+            # After a removal through sysfs, pciehp takes the slot for enabled. Otherwise it refuses the first step.
+            return HandOverStep.POWER_OFF, HandOverStep.POWER_ON
         return (*bind, HandOverStep.POWER_ON)
     if not slot.has_card:
         return bind

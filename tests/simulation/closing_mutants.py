@@ -41,7 +41,11 @@ def clears_before_it_verifies() -> None:
 def restores_the_whole_register() -> None:
     """Close restores the masked bits and no others (P2)."""
     close = load("shared.recovery._close")
-    patch(close, "_unmask_operations", lambda port, slot, *_: (write_op(port, reg.SLOT_CONTROL, slot.enables),))
+    patch(
+        close,
+        "_unmask_operations",
+        lambda port, slot, *_, **_options: (write_op(port, reg.SLOT_CONTROL, slot.enables),),
+    )
 
 
 @mutant()
@@ -52,8 +56,8 @@ def enables_everything() -> None:
     patch(
         close,
         "_unmask_operations",
-        lambda port, slot, *rest: restore(
-            port, msgspec.structs.replace(slot, enables=int(reg.MASKED_SLOT_ENABLES)), *rest
+        lambda port, slot, *rest, **options: restore(
+            port, msgspec.structs.replace(slot, enables=int(reg.MASKED_SLOT_ENABLES)), *rest, **options
         ),
     )
 
@@ -73,7 +77,9 @@ def surprise_down_stays_masked() -> None:
     patch(
         close,
         "_unmask_operations",
-        lambda port, slot, *rest: restore(port, msgspec.structs.replace(slot, surprise_down_masked=None), *rest),
+        lambda port, slot, *rest, **options: restore(
+            port, msgspec.structs.replace(slot, surprise_down_masked=None), *rest, **options
+        ),
     )
 
 

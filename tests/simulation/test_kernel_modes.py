@@ -215,7 +215,7 @@ def test_p2_card_that_did_not_respond_to_the_fabrics_rescan_is_protected_later(m
     assert not broken_guarantees(plan)
 
     monkeypatch.setattr(RescanRetries, "update", lambda *_: None)
-    assert "P2" in broken_guarantees(plan)
+    assert "P4" in broken_guarantees(plan)
 
 
 def test_run_is_reproducible_from_its_file() -> None:

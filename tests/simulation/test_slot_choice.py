@@ -7,6 +7,8 @@ import asyncio
 
 import pytest
 
+from holdfast.services.fabric import takeovers
+from holdfast.shared.base.errors import Failure
 from holdfast.shared.handover.slot_choice import SLOT_CHOICE_TABLE
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
@@ -177,6 +179,17 @@ async def test_a_script_that_masks_only_the_events_keeps_its_card(kind, options,
         assert host.list_readded() == {CARD}
 
 
+async def test_a_port_that_ignores_the_link_enable_does_not_count_as_masked(monkeypatch):
+    modify = takeovers.modify_op
+    monkeypatch.setattr(
+        takeovers, "modify_op", lambda *where, mask, value: modify(*where, mask=mask & 0xFFF, value=value & 0xFFF)
+    )
+    async with host_with(NIC, dpc=False) as host:
+        host.inject("link_down", PORT, for_s=100)
+        await asyncio.sleep(5)
+        assert host.list_readded() == {CARD}
+
+
 # --- A drive that is swapped during a containment ---
 
 
@@ -233,6 +246,19 @@ async def test_a_slot_changes_hands_only_when_it_is_idle():
         assert (is_protected(host), host.list_readded()) == (True, set())
 
 
+async def test_a_drive_that_follows_a_nic_is_recorded_at_once():
+    async with host_with(NIC, slot={"number": 1, "power_controller": True}) as host:
+        await host.run("power", "off", PORT, "--yes")
+        host.inject("remove", PORT)
+        await asyncio.sleep(5)
+        host.inject("insert", PORT, card={"0": DRIVE})
+        code, output = await host.run("power", "on", PORT)
+        assert code == 0, output
+        await asyncio.sleep(3)
+        assert (await host.list_problems(), is_protected(host)) == ([], False)
+        assert "device added" in (await host.run("history")).output
+
+
 # --- What a slot that stays with pciehp keeps ---
 
 
@@ -281,3 +307,34 @@ async def test_a_drive_in_use_is_not_switched_off():
         assert (await host.run("power", "off", PORT, "--yes", "--override", "/data")).exit_code == 0
         assert (await host.run("power", "on", PORT)).exit_code == 0
         assert host.device(CARD).driver == "nvme"
+
+
+@pytest.mark.parametrize("slot", [IN_BAND, PINS | {"power_controller": True}], ids=["plain", "powered"])
+async def test_no_hold_switches_a_slot_on_that_is_off(slot):
+    async with host_with(DRIVE, slot=slot) as host:
+        await host.run("power", "off", PORT, "--yes")
+        await asyncio.sleep(5)
+        with pytest.raises(Failure, match="is off on request"):
+            await host.hold([PORT, "--drivers", "keep"], lambda: asyncio.sleep(1))
+        await asyncio.sleep(60)
+        assert (host.device(CARD), await host.list_problems()) == (None, [])
+        assert (await host.run("power", "on", PORT)).exit_code == 0
+        await host.assert_all_is_well()
+
+
+@pytest.mark.parametrize("slot", [IN_BAND, {"number": 1, "power_controller": True}], ids=["plain", "powered"])
+async def test_power_on_brings_back_a_drive_that_was_removed_through_sysfs(slot):
+    async with host_with(DRIVE, slot=slot) as host:
+        await host.devices.remove_device(host.device(CARD), by_holdfast=True)
+        await asyncio.sleep(5)
+        assert (await host.run("power", "on", PORT)).exit_code == 0
+        assert host.device(CARD).driver == "nvme"
+
+
+async def test_new_firmware_of_a_drive_appears_in_the_history():
+    async with host_with(DRIVE) as host:
+        drive = host.find(CARD)
+        drive.set_register(r.REVISION_AND_CLASS, drive.get_register(r.REVISION_AND_CLASS) + 1)
+        await asyncio.sleep(125)
+        assert "firmware" in (await host.run("history")).output
+        assert not host.list_readded()

@@ -42,7 +42,7 @@ ALL_STATES = [SlotFacts(*values) for values in product((False, True), repeat=len
         ("replace_powered", CONTROLLER, "bind remove rescan"),
         ("power_off", {}, "bind power_off"),
         ("power_off", {"has_pciehp": True}, "power_off"),
-        ("power_on", {"has_pciehp": True, "has_devices": False}, "power_on"),
+        ("power_on", {"has_pciehp": True, "has_devices": False}, "power_off power_on"),
         ("power_on", {"has_pciehp": True, "has_devices": False, "is_powered": False, **CONTROLLER}, "power_on"),
         ("power_on", {"has_pciehp": True, "has_devices": False, **CONTROLLER}, "power_off power_on"),
     ],

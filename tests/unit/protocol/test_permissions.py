@@ -22,7 +22,7 @@ SLOT_COMMANDS: Final = tuple(
     for verb in ("open", "execute", "progress", "hand_over", "beat", "take_over", "close")
 )
 KERNEL_COMMANDS: Final = (
-    *(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "beat", "take_over", "close")),
+    *(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "execute", "hand_over", "beat", "take_over", "close")),
     "pcie.lab.second_stage",
     "pcie.lab.diagnose_log",
 )

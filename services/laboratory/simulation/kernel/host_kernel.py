@@ -68,6 +68,9 @@ class SimulatedHostKernel:
     def list_functions(self) -> tuple[Address, ...]:
         return tuple(sorted(self._devices.by_address))
 
+    def has_pciehp(self, port: Address) -> bool:
+        return self._devices.has_pciehp(port)
+
     def find_slot_name(self, port: Address) -> str | None:
         specs = (item.spec for item in self._devices.machine.board.iter_functions())
         numbers = {spec.address: spec.slot.number for spec in specs if spec.slot is not None}

@@ -302,5 +302,5 @@ class EffectExecutor:
 
 
 def _with_id_and_time(event: EventRecorded) -> EventRecorded:
-    """Return the event with a new id and the current time."""
-    return msgspec.structs.replace(event, id=random_id(_EVENT_ID_BYTES), at=wall_clock())
+    """Return the event with the current time, and with a new id unless it has one."""
+    return msgspec.structs.replace(event, id=event.id or random_id(_EVENT_ID_BYTES), at=wall_clock())

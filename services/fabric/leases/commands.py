@@ -32,7 +32,7 @@ and masking twice has the same effect as masking once.
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import AllocateFencingToken, PersistEntry, make_event, record_event
+from holdfast.services.fabric.ledger.effects import AllocateFencingToken, PersistEntry, RecordEvent, make_event
 from holdfast.services.fabric.ledger.entries import (
     ClientRegistered,
     ClientRevoked,
@@ -55,7 +55,7 @@ from holdfast.shared.protocol.fabric import (
     TakeOver,
     TakeOverReply,
 )
-from holdfast.shared.protocol.records import HELD_STEP
+from holdfast.shared.protocol.records import HELD_STEP, make_exit_code_id
 
 
 def validate_fencing_token(state: FabricState, token: int, role: Role) -> OpenLeaseState | Refused:
@@ -123,7 +123,8 @@ async def register_hold_client(lease: Lease, timeout_s: float, uid: int | None) 
 
 async def record_exit_code(lease: Lease, exit_code: int) -> None:
     """Record the exit code of a hold's tool. The ledger keeps the event until NATS has stored it."""
-    await record_event(RecoveryProgress(step=HELD_STEP, exit_code=exit_code), lease.port, lease.id, lease.cause)
+    event = make_event(RecoveryProgress(step=HELD_STEP, exit_code=exit_code), lease.port, lease.id, lease.cause)
+    await RecordEvent(msgspec.structs.replace(event, id=make_exit_code_id(lease.id)))
 
 
 async def set_pending_callbacks(state: FabricState, request: SetPendingCallbacks, role: Role) -> HeartbeatReply:

@@ -31,7 +31,7 @@ def host_with(kind, mode=Mode.PROTECT, *, dpc=True, slot=IN_BAND, driver=None, *
     topology = port(1, dpc=dpc, slot=slot) + function(
         CARD, "endpoint", bars=[0x4000], driver=driver, serial="00-11-22-33-44-55-66-77", **kind
     )
-    return start_host(Shape(topology, PORT, CARD), mode, **options)
+    return start_host(Shape(topology, PORT, CARD), mode, **{"ignores_own_resets": False} | options)
 
 
 def is_protected(host, slot=PORT):

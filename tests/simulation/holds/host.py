@@ -104,8 +104,10 @@ class Host(Rig):
 
 
 @contextlib.asynccontextmanager
-async def start_host(shape, mode, *, protects_drives=False, **options):
-    host = Host(Seat(shape.topology, shape.slot), mode, protects_drives=protects_drives, **options)
+async def start_host(shape, mode, **options):
+    """Start a host with the default settings and a current kernel, unless `options` say otherwise."""
+    options = {"protects_drives": False, "ignores_own_resets": True} | options
+    host = Host(Seat(shape.topology, shape.slot), mode, **options)
     async with host.bench:
         await asyncio.sleep(_START_S)
         host.remember_state()

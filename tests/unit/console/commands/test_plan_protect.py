@@ -40,7 +40,7 @@ def run_plan(tmp_path, capsys, dump, **options):
     ("port", "driver", "extra", "why_not", "unless"),
     [
         ({}, "nvme", "", "=drive", []),
-        ({}, "ice", "", None, []),  # the dump does not show whether DPC is enabled
+        ({}, "ice", "", None, ["no_gain"]),
         ({}, "mlx5_core", "", "=driver-resets", []),
         ({}, "nvidia", "", None, []),
         ({}, "xe", "", None, ["ignore-hotplug"]),

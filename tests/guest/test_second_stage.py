@@ -107,3 +107,16 @@ def test_without_a_second_stage_hotplug_enumerates_the_card_again(bed: RecoveryB
     assert bed.wait_for_drivers()
     assert card_works(bed)
     assert closed_recoveries(holdfast, "second_stage") == []
+
+
+def test_a_card_in_a_slot_of_pciehp_gets_its_second_stage(bed: RecoveryBed) -> None:
+    bed.stop_holdfast()
+    holdfast = bed.start_holdfast(Mode.PROTECT, own=(Card.NIC.port,))
+    assert bed.guest.run(f"ls /sys/bus/pci_express/drivers/pciehp | grep -c {CARD.port}").strip() == "1"
+    devices = [bed.guest.inode(function) for function in FUNCTIONS]
+    bed.inject(Fault.FATAL, CARD)
+    (result,) = bed.guest.eventually(lambda: closed_recoveries(holdfast, "second_stage"), "the second stage")
+
+    assert [result["verdicts"][function] for function in FUNCTIONS] == ["rebound", "rebound"]
+    assert [bed.guest.inode(function) for function in FUNCTIONS] == devices
+    assert card_works(bed)

@@ -131,7 +131,7 @@ async def test_an_escalation_does_not_take_a_held_card_for_a_dead_one():
 
 
 async def test_the_dry_run_of_a_power_on_under_a_hold_is_refused_like_the_real_run():
-    async with start_host(_HARMLESS["drive"], Mode.PROTECT) as host:
+    async with start_host(_HARMLESS["drive"], Mode.PROTECT, protects_drives=True) as host:
         assert (await host.run("power", "off", PORT, "--yes")).exit_code == 0
 
         async def tool():

@@ -13,7 +13,7 @@ from .report import Result, StepResult, find_failure
 from .state import HostState
 
 _LINK_DOWN_STEPS: Final = frozenset({Step.KERNEL_RESET, Step.HOLD, Step.BUS_RESET, Step.DPC, Step.FATAL_ERROR})
-_SIMULATED_BENEFIT: Final = "keeps the device through a recovery"
+_SIMULATED_BENEFIT: Final = "not simulated; see `holdfast plan`"
 
 
 class Recommendation(NamedTuple):
@@ -30,15 +30,17 @@ def describe_benefit(state: HostState, port: Function, conditions: Conditions) -
         return "see the hotplug slots below this port" if has_slots else "nothing: not a hotplug slot"
     support = conditions.find_support(port)
     if support.protect:
-        gain = f". Protection would gain: {support.gain}" if support.gain else ""
+        gain = f". Gain of protection: {support.gain}" if support.gain else ""
         return f"stays with pciehp: {support.protect}{gain}"
     if not state.topology.children(port.address):
         return "nothing while the slot is empty"
     path = find_error_path(state, port, conditions)
     if path.route is Route.NONE:
         return f"nothing: {_explain_missing_route(path)}"
+    if not support.gain:
+        return _SIMULATED_BENEFIT
     condition = "; the firmware must report the error" if path.route in {Route.EDR, Route.GHES} else ""
-    return f"{support.gain or _SIMULATED_BENEFIT}{condition}"
+    return f"{support.gain}{condition}"
 
 
 def _explain_missing_route(path: ErrorPath) -> str:
@@ -85,7 +87,7 @@ def _find_objection(state: HostState, port: Function, conditions: Conditions, st
     if is_lost is False:
         return "this device did not need mode protect: Linux alone kept it through the same containment."
     if support.holds_drives and support.is_intended and not (is_lost or support.loses_drive):
-        return f"leave this drive to pciehp, as mode protect does by default. Protection would gain: {support.gain}."
+        return f"leave this drive to pciehp, as mode protect does by default. Gain of protection: {support.gain}."
     if support.protect:
         return (
             "do not turn mode protect on for this device: it would leave the slot to the kernel, because "

@@ -108,8 +108,8 @@ def make_vfio_risk(function: Address) -> Risk:
 def make_driver_reset_risk(function: Address, driver: str) -> Risk:
     """Return the risk of unbinding pciehp from the slot of a function whose driver calls pci_reset_bus()."""
     why = (
-        f"{driver} can reset {function} by itself. Protection would keep the card through a slow recovery, but a reset "
-        "in the moment in which pciehp is unbound can hang the card or crash the kernel"
+        f"{driver} can reset {function} by itself, and a reset in the moment in which pciehp is unbound can hang the "
+        "card or crash the kernel"
     )
     return Risk(RiskKind.DRIVER_RESETS, why)
 
@@ -119,9 +119,13 @@ def is_accepted(overrides: Overrides, path: Iterable[Address], kind: RiskKind) -
     return any((port, kind) in overrides for port in (None, *path))
 
 
-def describe_override(slot: Address, kind: RiskKind) -> str:
-    """Return how to accept a risk."""
-    return f"(to protect it anyway: HOLDFAST_OVERRIDE={slot}={kind})"
+def describe_risks(slot: Address, risks: Iterable[Risk]) -> str:
+    """Describe the first risk of each kind, and the override that accepts them all."""
+    descriptions: dict[RiskKind, str] = {}
+    for risk in risks:
+        descriptions.setdefault(risk.kind, risk.description)
+    entries = ",".join(f"{slot}={kind}" for kind in descriptions)
+    return f"{'. Also, '.join(descriptions.values())} (to protect it anyway: HOLDFAST_OVERRIDE={entries})"
 
 
 def describe_unmatched_overrides(overrides: Overrides, topology: Topology) -> Iterator[str]:

@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 from holdfast.shared.decisions.tables import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address, Function, Topology
 
-from .protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall, Overrides, Risk, RiskKind, describe_override, is_accepted
+from .protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall, Overrides, Risk, RiskKind, describe_risks, is_accepted
 from .reading import CardKind, classify_card
 
 _MASS_STORAGE_CLASS: Final = 0x01
 _UNREADABLE_CLASS_CODE: Final = 0xFF_FFFF
 DRIVE_RISK: Final = (
-    "a script that resets the drive can lose its file system, a drive that is swapped during a recovery can get the "
+    "a script that resets a drive can lose its file system, a drive that is swapped during a recovery can get the "
     "old one's writes, and the slot has no files `power` and `attention`"
 )
 
@@ -96,7 +96,7 @@ SLOT_CHOICE_TABLE: Final = DecisionTable[ChoiceConditions, Choice](
     DecisionRow("C10", _SAFE | when(content=Content.NOTHING, accepts_drive=True),
         Choice.PROTECTED, "nothing while the slot is empty"),
     DecisionRow("C11", _SAFE | _DRIVES | when(accepts_drive=True),
-        Choice.PROTECTED, "keeps the drive through a DPC recovery"),
+        Choice.PROTECTED, "keeps a drive through a DPC recovery"),
     DecisionRow("C12", _SAFE | _ADAPTER | when(has_dpc=True),
         Choice.PROTECTED, "keeps the device through a DPC recovery that pciehp would not wait for"),
     DecisionRow("C13", _SAFE | _ADAPTER | when(has_dpc=False, ignores_own_resets=False),
@@ -189,11 +189,9 @@ def choose_slot(slot: SlotTraits, kernel: KernelTraits, overrides: Overrides = (
     loses_drive = False
     if holds_drives:
         gain, loses_drive = _describe_drive_gain(gain, slot, kernel)
-    why_not = ""
     if row.result is Choice.DRIVE:
-        why_not = f"{row.explanation}. With protection, {DRIVE_RISK} {describe_override(port, RiskKind.DRIVE)}"
-    elif row.result is Choice.RISK:
-        why_not = f"{risks[0].description} {describe_override(port, risks[0].kind)}"
+        risks.insert(0, Risk(RiskKind.DRIVE, f"{row.explanation}. With protection, {DRIVE_RISK}"))
+    why_not = describe_risks(port, risks) if risks else ""
     return SlotChoice(row.result, why_not, gain, holds_drives, loses_drive)
 
 
@@ -209,7 +207,7 @@ def _describe_drive_gain(gain: str, slot: SlotTraits, kernel: KernelTraits) -> t
         return f"{gain} of more than 4 s, which is rare, and only if the slot has presence pins", False
     when_lost = "this kernel" if kernel.ignores_own_resets is False else "Linux before 6.16"
     is_lost = bool(slot.has_dpc) and kernel.ignores_own_resets is False
-    return f"{gain}, in which {when_lost} removes it unless the slot has presence pins", is_lost
+    return f"{gain}; {when_lost} removes it then, unless its slot has presence pins", is_lost
 
 
 def _qualify_gain(slot: Address, choices: Mapping[Address, SlotChoice], topology: Topology) -> SlotChoice:

@@ -1,6 +1,7 @@
 """`holdfast plan`: show, from a register dump, what mode protect, a hold and a bus reset would do on each port."""
 
-from collections.abc import Iterable, Iterator
+import os
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -9,7 +10,13 @@ import msgspec
 from holdfast.services.console.offline.protection import SlotCoverage, find_slot_coverage
 from holdfast.services.console.offline.source import LspciOption, SysfsOption, read_offline_source
 from holdfast.shared.base.errors import UsageError
-from holdfast.shared.handover.protect_risks import REASON_NO_SLOT, RiskKind
+from holdfast.shared.handover.protect_risks import (
+    REASON_NO_SLOT,
+    Overrides,
+    RiskKind,
+    describe_unmatched_overrides,
+    parse_override,
+)
 from holdfast.shared.handover.slot_choice import Choice
 from holdfast.shared.health_rules.image import ConfigImage, HostDump
 from holdfast.shared.pcie import (
@@ -70,7 +77,8 @@ def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOpti
 
     It needs no services and changes nothing. A dump does not show whether the kernel or the firmware owns AER, so both
     cases are listed. It assumes that pciehp controls the hotplug slots, and does not check whether devices are in use.
-    On a host that runs Holdfast, `hold --dry-run` and `reset --dry-run` check all of that.
+    On a host that runs Holdfast, `hold --dry-run` and `reset --dry-run` check all of that. To see what an override
+    would change, set HOLDFAST_OVERRIDE in the environment.
     """
     source = read_offline_source(lspci, sysfs)
     if source is None:
@@ -80,7 +88,10 @@ def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOpti
         raise UsageError(f"{name} has only the first 64 bytes of each function; read it again as root")
     for omission in readings.omissions:
         print_status(omission)
-    plans = tuple(plan_ports(readings))
+    overrides = _read_overrides()
+    for message in describe_unmatched_overrides(overrides, _parse_topology(readings)):
+        print_status(message)
+    plans = tuple(plan_ports(readings, overrides))
     if as_json:
         print_json(plans)
         return
@@ -95,6 +106,8 @@ def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOpti
     columns = ("PORT", "HOLD, NATIVE AER", "HOLD, FIRMWARE FIRST", "BUS RESET", "MODE PROTECT")
     print_table(columns, rows, empty="the dump has no PCIe port with a device")
     _print_protection_summary(plans)
+    if any(row.protect.protected for row in plans) and not any(image.driver for image in readings.images):
+        print_status("the dump names no driver, and some leave their slot to pciehp, as mlx5 does: use `lspci -vvv`")
     if incomplete := [str(row.port) for row in plans if row.is_dump_incomplete]:
         print_status(
             f"AER and DPC are unknown at or below {', '.join(incomplete)}: use `lspci -vvv` or `lspci -xxxx` as root"
@@ -105,10 +118,22 @@ def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOpti
         )
 
 
-def plan_ports(readings: HostDump) -> Iterator[PortPlan]:
+def _read_overrides() -> Overrides:
+    text = os.environ.get("HOLDFAST_OVERRIDE", "")
+    try:
+        return frozenset(parse_override(entry) for entry in text.split(",") if entry.strip())
+    except ValueError as error:
+        raise UsageError(f"HOLDFAST_OVERRIDE={text}: {error}") from error
+
+
+def _parse_topology(readings: HostDump) -> Topology:
+    return parse_topology({image.address: image.padded_config for image in readings.images})
+
+
+def plan_ports(readings: HostDump, overrides: Overrides = ()) -> Iterator[PortPlan]:
     """Evaluate every port that has a device, with the rules that the fabric applies."""
     images = {image.address: image for image in readings.images}
-    topology = parse_topology({address: image.padded_config for address, image in images.items()})
+    topology = _parse_topology(readings)
     for port in topology:
         if not port.is_port or not topology.children(port.address):
             continue
@@ -124,7 +149,7 @@ def plan_ports(readings: HostDump) -> Iterator[PortPlan]:
             hold_firmware_first=_hold_mask_coverage(firmware),
             bus_reset=reset,
             is_dump_incomplete=any(len(images[below.address].config) < reg.CONFIG_SPACE_SIZE for below in ports),
-            protect=find_slot_coverage(port, topology, images),
+            protect=find_slot_coverage(port, topology, images, overrides),
         )
 
 
@@ -177,19 +202,19 @@ def _format_protection(coverage: SlotCoverage) -> str:
     return f"protected, unless {conditions}" if conditions else "protected"
 
 
-def _print_protection_summary(plans: Iterable[PortPlan]) -> None:
+def _print_protection_summary(plans: Sequence[PortPlan]) -> None:
     slots = [row for row in plans if row.protect.why_not != REASON_NO_SLOT]
     for row in slots:
-        if row.protect.protected:
-            print_status(f"{row.port} would be protected, which {row.protect.gain}")
-        else:
-            gain = f". Protection would gain: {row.protect.gain}" if row.protect.gain else ""
-            print_status(f"{row.port} stays with the kernel: {row.protect.why_not}{gain}")
+        verdict = "would be protected" if row.protect.protected else f"stays with the kernel: {row.protect.why_not}"
+        gain = f". Gain of protection: {row.protect.gain}" if row.protect.gain else ""
+        print_status(f"{row.port} {verdict}{gain}")
     if slots:
         covered = sum(row.protect.protected for row in slots)
         print_status(
             f"mode protect would cover {covered} of {len(slots)} occupied hotplug slots, if pciehp drives them"
         )
+    elif plans:
+        print_status("no device is in a hotplug slot, so mode protect would cover none")
 
 
 def _format_coverage(coverage: MaskCoverage, port: Address) -> str:

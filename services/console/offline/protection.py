@@ -10,9 +10,11 @@ from holdfast.shared.handover.protect_risks import (
     REASON_NO_SLOT,
     FunctionTraits,
     KernelCall,
+    Overrides,
     Risk,
     find_function_risks,
     find_lockdown_risks,
+    is_accepted,
     make_driver_reset_risk,
     make_vfio_risk,
 )
@@ -46,7 +48,9 @@ class SlotCoverage(msgspec.Struct, frozen=True):
     gain: str | None = None
 
 
-def find_slot_coverage(port: Function, topology: Topology, images: Mapping[Address, ConfigImage]) -> SlotCoverage:
+def find_slot_coverage(
+    port: Function, topology: Topology, images: Mapping[Address, ConfigImage], overrides: Overrides = ()
+) -> SlotCoverage:
     """Evaluate a port with the rules that the fabric applies. A slot has the risks of the slots below it too."""
     if not port.hotplug_capable:
         return SlotCoverage(protected=False, why_not=REASON_NO_SLOT)
@@ -56,14 +60,17 @@ def find_slot_coverage(port: Function, topology: Topology, images: Mapping[Addre
     traits = {slot.address: _read_traits(slot, topology, images) for slot in slots}
 
     def choose(kernel: KernelTraits) -> SlotChoice:
-        choices = {slot: choose_slot(item, kernel) for slot, item in traits.items()}
+        choices = {slot: choose_slot(item, kernel, overrides) for slot, item in traits.items()}
         return leave_slots_above(choices, topology)[port.address]
 
     chosen = choose(KernelTraits())
     if chosen.choice is not Choice.PROTECTED:
         return SlotCoverage(protected=False, why_not=chosen.why_not, gain=chosen.gain or None)
     possible: set[str] = {
-        risk.kind for slot in slots for risk in _find_risks(slot, topology, images, assume_worst=True)
+        risk.kind
+        for slot in slots
+        for risk in _find_risks(slot, topology, images, assume_worst=True)
+        if not is_accepted(overrides, traits[slot.address].path, risk.kind)
     }
     if choose(KernelTraits(ignores_own_resets=True)).choice is Choice.NO_GAIN:
         possible.add(Choice.NO_GAIN)

@@ -63,7 +63,7 @@ def results(*passed, failed=()):
         ({"firmware_first": False, "services": NATIVE}, Route.DPC, "through a DPC"),
         ({"firmware_first": False, "services": NATIVE, "dpc": False}, Route.AER, "own bus resets"),
         ({"dpc": False, "is_new_kernel": True}, Route.GHES, "stays with pciehp: nothing can be gained"),
-        ({"content": Content.DRIVE}, Route.EDR, "=drive). Protection would gain: keeps the drive"),
+        ({"content": Content.DRIVE}, Route.EDR, "=drive). Gain of protection: keeps a drive"),
         ({"firmware_first": False, "dpc": False}, Route.NONE, "nothing: the kernel has no AER driver"),
         ({"obstacle": "acpiphp"}, Route.EDR, "stays with pciehp: acpiphp"),
     ],

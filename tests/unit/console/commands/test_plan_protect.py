@@ -1,10 +1,12 @@
 """`holdfast plan` says from a dump which slots mode protect would cover."""
 
 import json
+import re
 
 import pytest
 
 from holdfast.services.console.commands.plan import plan
+from holdfast.shared.base.errors import UsageError
 
 INTEL, AMD = "8086:347a", "1022:14ab"
 ATS = (
@@ -78,3 +80,29 @@ def test_an_adapter_without_dpc_is_covered_only_on_an_old_kernel(tmp_path, capsy
     dump = bridge("00:01.0", "Root Port", (1, 1), slot="PwrCtrl-")[:-1] + aer + card("01:00.0", "ice")
     output = " ".join("".join(run_plan(tmp_path, capsys, dump)).split())
     assert "protected, unless the kernel is 6.16 or later" in output
+
+
+def test_the_override_that_plan_prints_protects_a_slot_with_two_risks(tmp_path, capsys, monkeypatch):
+    dump = bridge("00:01.0", "Root Port", (1, 1), slot="PwrCtrl-") + card("01:00.0", "nvme", ATS)
+    (printed,) = re.findall(r"HOLDFAST_OVERRIDE=(\S+)\)", run_plan(tmp_path, capsys, dump, as_json=True).out)
+    assert printed == "0000:00:01.0=drive,0000:00:01.0=ats"
+    monkeypatch.setenv("HOLDFAST_OVERRIDE", printed)
+    (row,) = json.loads(run_plan(tmp_path, capsys, dump, as_json=True).out)
+    assert (row["protect"]["protected"], row["protect"]["unless"]) == (True, [])
+
+
+def test_a_wrong_override_is_reported(tmp_path, capsys, monkeypatch):
+    dump = bridge("00:01.0", "Root Port", (1, 1), slot="PwrCtrl-") + card("01:00.0", "nvme")
+    monkeypatch.setenv("HOLDFAST_OVERRIDE", "01:00.0=drive")
+    assert "its port is 0000:00:01.0" in " ".join(run_plan(tmp_path, capsys, dump).err.split())
+    for text in ("all=drives", "drive", "al=drive"):
+        monkeypatch.setenv("HOLDFAST_OVERRIDE", text)
+        with pytest.raises(UsageError, match=text):
+            run_plan(tmp_path, capsys, dump)
+
+
+@pytest.mark.parametrize("names_drivers", [False, True])
+def test_a_dump_without_drivers_is_pointed_out(tmp_path, capsys, names_drivers):
+    dump = bridge("00:01.0", "Root Port", (1, 1), slot="PwrCtrl-") + card("01:00.0", "ice")
+    output = run_plan(tmp_path, capsys, dump if names_drivers else dump.replace("\tKernel driver in use: ice\n", ""))
+    assert ("names no driver" not in output.err) == names_drivers

@@ -93,8 +93,10 @@ class KernelEventActor(Actor[KernelEvent]):
         path = self._topology.path_to_root(port)
         lease = next((candidate.id for candidate in lease_list.leases if candidate.port in path), None)
         devices = self._devices.devices_below(function)
+        # The records can lack a new card, and the topology can still have one that the kernel has removed.
+        has_card = any(self._devices.is_enumerated(child.address) for child in self._topology.children(port))
         state = derive_slot_state(
-            view, self._slot_snapshot_by_port.get(port), has_devices=bool(devices or self._topology.children(port))
+            view, self._slot_snapshot_by_port.get(port), has_devices=bool(devices) or has_card
         ).state
         return SlotReport(port=port, slot_number=function.slot_number, state=state, devices=devices, lease=lease)
 

@@ -8,6 +8,8 @@ import asyncio
 import pytest
 
 from holdfast.services.fabric import takeovers
+from holdfast.services.kernel import slots
+from holdfast.services.kernel.host import KernelEventActor
 from holdfast.shared.base.errors import Failure
 from holdfast.shared.handover.slot_choice import SLOT_CHOICE_TABLE
 from holdfast.shared.pcie import Address
@@ -297,6 +299,15 @@ async def test_a_drive_is_replaced_as_the_manual_says(slot):
         await host.assert_all_is_well()
         assert not (await host.connect().leases()).switched_off
         assert not is_protected(host)
+
+
+async def test_a_slot_without_indicators_is_off_although_the_topology_still_has_its_card(monkeypatch):
+    unlit = dict.fromkeys(r.Indicator, slots.PowerIndicator.NONE)  # every simulated slot has indicators
+    monkeypatch.setattr(slots, "_POWER_INDICATOR_BY_FIELD_VALUE", unlit)
+    async with host_with(DRIVE) as host:
+        monkeypatch.setattr(KernelEventActor, "_refresh_topology", lambda _: asyncio.sleep(0))
+        code, output = await host.run("power", "off", PORT, "--yes")
+        assert (code, host.device(CARD)) == (0, None), output
 
 
 async def test_a_drive_in_use_is_not_switched_off():

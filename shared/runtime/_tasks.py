@@ -48,6 +48,11 @@ async def run_until_stopped(
     task = asyncio.ensure_future(work)
     try:
         await wait_for_first(task, stopped)
+    except asyncio.CancelledError:
+        # An error that only the caller would have handled is no crash (hotplug-stops-as-its-lease-is-refused.json).
+        if task.done() and not task.cancelled():
+            task.exception()
+        raise
     finally:
         if not task.done():
             await cancel_and_wait(task)

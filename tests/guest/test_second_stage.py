@@ -12,6 +12,7 @@ from holdfast.shared.protocol.fabric import Mode
 
 from .holdfast import Holdfast
 from .kernels import Kernel
+from .links import MODULES, load_modules
 from .packages import UnavailableError
 from .recovery.bed import RecoveryBed, boot_recovery_bed
 from .recovery.model import NO_HANDLERS_FUNCTION, Card, Fault
@@ -109,14 +110,24 @@ def test_without_a_second_stage_hotplug_enumerates_the_card_again(bed: RecoveryB
     assert closed_recoveries(holdfast, "second_stage") == []
 
 
-def test_a_card_in_a_slot_of_pciehp_gets_its_second_stage(bed: RecoveryBed) -> None:
+def test_a_card_in_a_slot_of_pciehp_gets_its_second_stage(bed: RecoveryBed, kernel: Kernel) -> None:
     bed.stop_holdfast()
-    holdfast = bed.start_holdfast(Mode.PROTECT, own=(Card.NIC.port,))
-    assert bed.guest.run(f"ls /sys/bus/pci_express/drivers/pciehp | grep -c {CARD.port}").strip() == "1"
-    devices = [bed.guest.inode(function) for function in FUNCTIONS]
+    holdfast, guest = bed.start_holdfast(Mode.PROTECT), bed.guest
+    # This driver has no error handlers either. Its module shows that it can reset the card, so pciehp gets the slot.
+    load_modules(guest, kernel, "self_reset")
+    guest.run(
+        "mkdir -p /lib/modules/$(uname -r) && cd /lib/modules/$(uname -r) "
+        f"&& cp {kernel.build(MODULES)}/self_reset.ko . && echo self_reset.ko: >> modules.dep "
+        f"&& cd /sys/bus/pci/devices/{NO_HANDLERS_FUNCTION} && echo self_reset > driver_override "
+        f"&& echo {NO_HANDLERS_FUNCTION} > driver/unbind && echo {NO_HANDLERS_FUNCTION} > /sys/bus/pci/drivers_probe"
+    )
+    guest.eventually(lambda: "=driver-resets" in str(holdfast.port_reports()[CARD.port]), "the slot's risk")
+    guest.eventually(lambda: CARD.port in guest.pciehp_ports(), "pciehp")
+    devices = [guest.inode(function) for function in FUNCTIONS]
     bed.inject(Fault.FATAL, CARD)
-    (result,) = bed.guest.eventually(lambda: closed_recoveries(holdfast, "second_stage"), "the second stage")
+    (result,) = guest.eventually(lambda: closed_recoveries(holdfast, "second_stage"), "the second stage")
 
     assert [result["verdicts"][function] for function in FUNCTIONS] == ["rebound", "rebound"]
-    assert [bed.guest.inode(function) for function in FUNCTIONS] == devices
+    assert [guest.driver(function) for function in FUNCTIONS] == ["slow_card", "self_reset"]
+    assert [guest.inode(function) for function in FUNCTIONS] == devices
     assert card_works(bed)

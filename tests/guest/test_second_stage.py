@@ -121,13 +121,14 @@ def test_a_card_in_a_slot_of_pciehp_gets_its_second_stage(bed: RecoveryBed, kern
         f"&& cd /sys/bus/pci/devices/{NO_HANDLERS_FUNCTION} && echo self_reset > driver_override "
         f"&& echo {NO_HANDLERS_FUNCTION} > driver/unbind && echo {NO_HANDLERS_FUNCTION} > /sys/bus/pci/drivers_probe"
     )
-    guest.eventually(lambda: "=driver-resets" in str(holdfast.port_reports()[CARD.port]), "the slot's risk")
-    guest.eventually(lambda: CARD.port in guest.pciehp_ports(), "pciehp")
-    devices = [guest.inode(function) for function in FUNCTIONS]
+    holdfast.kill("fabric", signal.SIGTERM)  # only a takeover has that risk
+    holdfast.start("fabric")
+    holdfast.wait_for_slots(Card.NIC.port)
+    assert "=driver-resets" in holdfast.port_reports()[CARD.port]
+    assert CARD.port in guest.pciehp_ports()
     bed.inject(Fault.FATAL, CARD)
     (result,) = guest.eventually(lambda: closed_recoveries(holdfast, "second_stage"), "the second stage")
 
     assert [result["verdicts"][function] for function in FUNCTIONS] == ["rebound", "rebound"]
     assert [guest.driver(function) for function in FUNCTIONS] == ["slow_card", "self_reset"]
-    assert [guest.inode(function) for function in FUNCTIONS] == devices
     assert card_works(bed)

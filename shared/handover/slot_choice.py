@@ -24,7 +24,7 @@ DRIVE_RISK: Final = (
 
 
 class Content(Enum):
-    """What is in a slot."""
+    """The kind of card in a slot."""
 
     NOTHING = auto()
     UNKNOWN = auto()
@@ -35,7 +35,7 @@ class Content(Enum):
 
 
 class Choice(StrEnum):
-    """Who has a slot, and why."""
+    """Whether a slot is protected, or the reason for which it stays with pciehp."""
 
     EMPTY = "empty"
     UNKNOWN = "unknown"
@@ -108,7 +108,7 @@ SLOT_CHOICE_TABLE: Final = DecisionTable[ChoiceConditions, Choice](
 
 
 class KernelTraits(NamedTuple):
-    """What a kernel's pciehp does by itself. None means unknown."""
+    """The features of a kernel's pciehp. None means unknown."""
 
     # It ignores the changes of link and in-band presence that DPC and the kernel's bus resets cause (Linux 6.16).
     ignores_own_resets: bool | None = None

@@ -1,4 +1,4 @@
-"""Who has a slot in mode protect, what that gains against Linux alone, and what a slot that stays with pciehp keeps.
+"""The choice of protected slots, its gains against Linux alone, and the features of the slots that stay with pciehp.
 
 Mode guard leaves every slot to pciehp, so it stands for Linux alone.
 """

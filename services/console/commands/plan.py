@@ -107,7 +107,7 @@ def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOpti
     print_table(columns, rows, empty="the dump has no PCIe port with a device")
     _print_protection_summary(plans)
     if any(row.protect.protected for row in plans) and not any(image.driver for image in readings.images):
-        print_status("the dump names no driver, and some leave their slot to pciehp, as mlx5 does: use `lspci -vvv`")
+        print_status("the dump names no driver, but one such as mlx5 keeps its slot unprotected; use `lspci -vvv`")
     if incomplete := [str(row.port) for row in plans if row.is_dump_incomplete]:
         print_status(
             f"AER and DPC are unknown at or below {', '.join(incomplete)}: use `lspci -vvv` or `lspci -xxxx` as root"

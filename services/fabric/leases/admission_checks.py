@@ -97,9 +97,8 @@ class Candidate:
         """The overrides that name nothing. An empty slot is no exception, because it is how a wrong bay looks."""
         intent = self.request.intent
         has_device = any(not function.kind.is_bridge for function in self.state.topology.subtree(self.port))
-        is_for_lost_card = (
-            intent.reset_target is not None and not has_device
-        )  # a reset may revive it; its uses are gone
+        # A reset may revive a lost card, whose uses have disappeared with it.
+        is_for_lost_card = intent.reset_target is not None and not has_device
         if intent.is_continuation or is_for_lost_card:
             return ()
         return list_unmatched_overrides(self.risks, self.request.overrides)

@@ -1,8 +1,8 @@
 """Keep the ports of a lease from runtime suspend, as the kernel does during its own resets (pm_runtime_get_sync).
 
 Linux saves a port's registers when it suspends it. Under a lease that copy would have the mask, and user space cannot
-correct it. Since Linux 6.19 every later recovery of the port restores the copy, which would disable DPC for good. A
-port in D3cold also takes the link away from a hold's tool. Test: test_linux_awake_ports.py.
+correct it. Since Linux 6.19 every later recovery of the port restores the copy, so DPC could stay disabled. A port in
+D3cold also takes the link away from a hold's tool. Test: test_linux_awake_ports.py.
 
 A file in the run directory marks each port whose `power/control` was `auto`, so the next fabric can write that back.
 """

@@ -82,7 +82,7 @@ class SlotOperationLease(LeaseHandle):
 
     async def await_while_held(self, work: Coroutine[Any, Any, R]) -> R:
         """Await `work`, or raise FencedError as soon as the lease is lost."""
-        task = await run_until_stopped(self.lost.wait(), work)
+        task = await run_until_stopped(self.lost.wait(), work, expected=(BusError, RefusedError, FencedError))
         if task.cancelled():
             raise FencedError(self.id, "the slot operation's lease was lost")
         return task.result()

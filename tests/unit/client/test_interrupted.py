@@ -10,7 +10,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import LeaseRef, Message, Reason, make_refusal
 from holdfast.shared.protocol.fabric import LeaseList, LeaseResult, RetiredLease
 from holdfast.shared.protocol.requests import Accepted, Hold, ReleaseHold
-from holdfast.shared.runtime import Bus
+from holdfast.shared.runtime import Bus, BusUnreachable
 from holdfast.shared.settings.target import BusTarget
 
 pytestmark = pytest.mark.virtual_time
@@ -70,3 +70,19 @@ async def test_timeout_around_a_hold_raises_only_timeout_error(refuses: bool) ->
             await make_hold_client(host).acquire([PORT])
     await asyncio.sleep(1)  # no leftover task may cancel this
     assert not host.open
+
+
+@pytest.mark.parametrize(("error", "is_expected"), [(BusUnreachable("NATS is gone"), True), (TypeError(), False)])
+async def test_an_interrupted_request_that_fails_is_reported(monkeypatch, error, is_expected):
+    async def request(*_args, **_kwargs):
+        await asyncio.sleep(1)
+        raise error
+
+    host, warnings, crashes = SlowHost(), [], []
+    monkeypatch.setattr(host, "request", request)
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", crashes.append)
+    session = Session(host, BusTarget("nats://nowhere", "lab", timeout_s=2.0), on_warning=warnings.append)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.5):
+            await HoldClient(session, RecoveryEventBuffer(session)).acquire([PORT])
+    assert (len(warnings), len(crashes)) == (is_expected, not is_expected)

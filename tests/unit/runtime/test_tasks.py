@@ -1,10 +1,10 @@
-"""`wait_for_first` and `cancel_and_wait`: which tasks they cancel, and which they leave running."""
+"""The helpers for tasks: which tasks they cancel, which they leave running, and which errors they report."""
 
 import asyncio
 
 import pytest
 
-from holdfast.shared.runtime import cancel_and_wait, timeouts, wait_for_first
+from holdfast.shared.runtime import cancel_and_wait, run_until_stopped, timeouts, wait_for_first
 
 pytestmark = pytest.mark.virtual_time
 
@@ -46,6 +46,28 @@ async def test_wait_for_a_task_that_ignores_cancellation_is_bounded() -> None:
     assert not task.done()
     released.set()
     await task
+
+
+@pytest.mark.parametrize("fails_in_cleanup", [False, True])
+@pytest.mark.parametrize(("error", "is_reported"), [(KeyError(), False), (TypeError(), True)])
+async def test_a_cancelled_caller_loses_only_the_errors_that_it_expects(
+    monkeypatch, error, is_reported, fails_in_cleanup
+):
+    reports = []
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_exception_handler", reports.append)
+
+    async def work():
+        caller.cancel()
+        try:
+            if fails_in_cleanup:
+                await asyncio.Event().wait()
+        finally:
+            raise error
+
+    caller = asyncio.create_task(run_until_stopped(asyncio.Event().wait(), work(), expected=(KeyError,)))
+    await asyncio.wait((caller,))
+    assert caller.cancelled()
+    assert [report["exception"] for report in reports] == [error] * is_reported
 
 
 def test_topology_request_cannot_outlast_the_shutdown_of_a_service() -> None:

@@ -57,7 +57,7 @@ def recommend(state: HostState, port: Function, conditions: Conditions, steps: S
     turn_on = "turn mode protect on."
     if conditions.find_support(port).holds_drives:
         turn_on = (
-            f"turn mode protect on, with HOLDFAST_OVERRIDE={port.address}={RiskKind.DRIVE}, if you accept that "
+            f"turn mode protect on, and add {port.address}={RiskKind.DRIVE} to HOLDFAST_OVERRIDE, if you accept that "
             f"{DRIVE_RISK}."
         )
     if any(step.result is Result.PASS and step.step in {Step.DPC, Step.FATAL_ERROR} for step in steps):

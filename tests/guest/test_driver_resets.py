@@ -116,7 +116,7 @@ def test_its_slot_stays_with_pciehp_by_default(guest, nats_server, tmp_path):
     with run_holdfast(guest, nats_server, Mode.PROTECT, "default", tmp_path) as running:
         running.wait_for_slots(OTHER_PORT)
         assert PORT in guest.pciehp_ports()
-        assert f"HOLDFAST_OVERRIDE={PORT}=driver-resets" in " ".join(running.run("doctor")[1].split())
+        assert f"add {PORT}=driver-resets to HOLDFAST_OVERRIDE" in " ".join(running.run("doctor")[1].split())
         assert running.run("hold", CARD, "--drivers", "keep", "--", "true")[0] == ExitCode.POLICY
 
 

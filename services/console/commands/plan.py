@@ -15,7 +15,6 @@ from holdfast.shared.handover.protect_risks import (
     Overrides,
     RiskKind,
     describe_unmatched_overrides,
-    parse_override,
 )
 from holdfast.shared.handover.slot_choice import Choice
 from holdfast.shared.health_rules.image import ConfigImage, HostDump
@@ -36,6 +35,7 @@ from holdfast.shared.recovery import (
     describe_link_down_effect,
     is_link_down_risk,
 )
+from holdfast.shared.runtime import read_overrides
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
@@ -119,11 +119,10 @@ def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOpti
 
 
 def _read_overrides() -> Overrides:
-    text = os.environ.get("HOLDFAST_OVERRIDE", "")
     try:
-        return frozenset(parse_override(entry) for entry in text.split(",") if entry.strip())
+        return read_overrides(os.environ)
     except ValueError as error:
-        raise UsageError(f"HOLDFAST_OVERRIDE={text}: {error}") from error
+        raise UsageError(str(error)) from error
 
 
 def _parse_topology(readings: HostDump) -> Topology:

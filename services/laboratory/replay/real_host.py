@@ -128,12 +128,12 @@ def _classify_survivor(device: _SurvivorConditions) -> tuple[tuple[Mode, ...], s
         (not device.was_reset, _KERNEL_MODES,
             "Linux alone gives this result too: the kernel recovers from a non-fatal error without a link reset."),
         (device.driver in DRIVERS_BY_KERNEL_CALL[KernelCall.RESET_BUS], (Mode.PROTECT,),
-            (f"mode protect gives this result with HOLDFAST_OVERRIDE=PORT={RiskKind.DRIVER_RESETS}. Otherwise it "
-            f"leaves the slot to pciehp, because {device.driver} can reset its own card just as pciehp is unbound, "
+            (f"mode protect gives this result if you add PORT={RiskKind.DRIVER_RESETS} to HOLDFAST_OVERRIDE. Otherwise "
+            f"it leaves the slot to pciehp, because {device.driver} can reset its own card just as pciehp is unbound, "
             "which can crash the kernel. `make demo-guest` shows such a recovery on a real kernel in QEMU.")),
         (device.driver in _STORAGE_DRIVERS, (Mode.PROTECT,),
-            (f"mode protect gives this result with HOLDFAST_OVERRIDE=PORT={RiskKind.DRIVE}. Otherwise it leaves the "
-            "slot of a drive to pciehp, which may remove the drive.")),
+            (f"mode protect gives this result if you add PORT={RiskKind.DRIVE} to HOLDFAST_OVERRIDE. Otherwise it "
+            "leaves the slot of a drive to pciehp, which may remove the drive.")),
         (True, (Mode.PROTECT,),
             ("mode protect gives this result: the kernel calls the driver's error callbacks, and Holdfast defers "
             "hotplug. Without it, pciehp may remove the card. `make demo-guest` shows this on a real kernel in QEMU.")),

@@ -63,7 +63,7 @@ def results(*passed, failed=()):
         ({"firmware_first": False, "services": NATIVE}, Route.DPC, "through a DPC"),
         ({"firmware_first": False, "services": NATIVE, "dpc": False}, Route.AER, "own bus resets"),
         ({"dpc": False, "is_new_kernel": True}, Route.GHES, "stays with pciehp: nothing can be gained"),
-        ({"content": Content.DRIVE}, Route.EDR, "=drive). Gain of protection: keeps a drive"),
+        ({"content": Content.DRIVE}, Route.EDR, "OVERRIDE). Gain of protection: keeps a drive"),
         ({"firmware_first": False, "dpc": False}, Route.NONE, "nothing: the kernel has no AER driver"),
         ({"obstacle": "acpiphp"}, Route.EDR, "stays with pciehp: acpiphp"),
     ],
@@ -114,8 +114,8 @@ def test_protect_is_recommended_only_after_it_has_kept_the_device(host, steps, t
 @pytest.mark.parametrize(
     ("content", "is_new_kernel", "dpc", "is_lost", "text"),
     [
-        (Content.DRIVE, False, True, None, f"turn mode protect on, with HOLDFAST_OVERRIDE={PORT}=drive, if you accept"),
-        (Content.DRIVE, True, True, True, "turn mode protect on, with"),
+        (Content.DRIVE, False, True, None, f"turn mode protect on, and add {PORT}=drive to HOLDFAST_OVERRIDE, if"),
+        (Content.DRIVE, True, True, True, "turn mode protect on, and add"),
         (Content.DRIVE, True, True, None, "leave this drive to pciehp"),
         (Content.DRIVE, False, False, None, "leave this drive to pciehp"),
         (Content.DRIVE, False, True, False, "this device did not need mode protect"),

@@ -84,11 +84,23 @@ def test_an_adapter_without_dpc_is_covered_only_on_an_old_kernel(tmp_path, capsy
 
 def test_the_override_that_plan_prints_protects_a_slot_with_two_risks(tmp_path, capsys, monkeypatch):
     dump = bridge("00:01.0", "Root Port", (1, 1), slot="PwrCtrl-") + card("01:00.0", "nvme", ATS)
-    (printed,) = re.findall(r"HOLDFAST_OVERRIDE=(\S+)\)", run_plan(tmp_path, capsys, dump, as_json=True).out)
+    (printed,) = re.findall(r"add (\S+) to HOLDFAST_OVERRIDE", run_plan(tmp_path, capsys, dump, as_json=True).out)
     assert printed == "0000:00:01.0=drive,0000:00:01.0=ats"
     monkeypatch.setenv("HOLDFAST_OVERRIDE", printed)
     (row,) = json.loads(run_plan(tmp_path, capsys, dump, as_json=True).out)
     assert (row["protect"]["protected"], row["protect"]["unless"]) == (True, [])
+
+
+def test_following_the_advice_for_one_slot_keeps_the_override_of_another(tmp_path, capsys, monkeypatch):
+    slots = (bridge(f"00:0{n}.0", "Root Port", (n, n), slot="PwrCtrl-") + card(f"0{n}:00.0", "nvme") for n in (1, 2))
+    dump = "".join(slots)
+    monkeypatch.setenv("HOLDFAST_OVERRIDE", " 00:01.0=drive, ")
+    output = run_plan(tmp_path, capsys, dump, as_json=True).out
+    assert "HOLDFAST_OVERRIDE=" not in output
+    (printed,) = re.findall(r"add (\S+) to HOLDFAST_OVERRIDE", output)
+    monkeypatch.setenv("HOLDFAST_OVERRIDE", f" 00:01.0=drive, ,{printed}")
+    rows = json.loads(run_plan(tmp_path, capsys, dump, as_json=True).out)
+    assert [row["protect"]["protected"] for row in rows] == [True, True]
 
 
 def test_a_wrong_override_is_reported(tmp_path, capsys, monkeypatch):

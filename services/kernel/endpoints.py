@@ -139,6 +139,8 @@ class KernelEndpoints:
         """Answer a power-off for which only the alarm is left to end; return None if there is more to do."""
         if report.state is not SlotState.OFF or report.devices:
             return None
+        if await self._router.slot_switch.is_repeated_power_off(report, request):
+            return report
         if request.overrides and (refusal := await self._find_power_off_refusal(report.port, request)):
             return refusal  # it may be the wrong bay
         with contextlib.suppress(BusError, RefusedError):

@@ -33,10 +33,18 @@ class SlotSwitch:
         self._leases = leases
         self._fabric = leases.fabric
         self._state_by_port: dict[Address, SlotState] = {}  # while a request is being executed
+        self._power_off_by_port: dict[Address, SlotRequest] = {}  # the last one that was accepted
 
     def add_progress(self, report: SlotReport) -> SlotReport:
         """Show a slot as changing for as long as its request is being executed. Its registers may not show that."""
         return replace(report, state=self._state_by_port.get(report.port, report.state))
+
+    async def is_repeated_power_off(self, report: SlotReport, request: SlotRequest) -> bool:
+        """Return whether this very request has switched the slot off. Its overrides then match nothing any more."""
+        if report.state is SlotState.OFF and not report.devices and self._power_off_by_port.get(report.port) == request:
+            with contextlib.suppress(BusError, RefusedError):
+                return report.port in (await self._fabric.list_leases(report.port)).switched_off
+        return False
 
     async def switch(
         self, report: SlotReport, request: SlotRequest, respond: Callable[[Message], Awaitable[object]], *, on: bool
@@ -59,6 +67,8 @@ class SlotSwitch:
             async with self._leases.hold(opened) as handle:
                 await self._fabric.execute(handle, (), switched_off=not on)
                 refusal = await self._hand_over(port, on=on)
+                if refusal is None and not on:
+                    self._power_off_by_port[port] = request
                 await respond(refusal or self.add_progress(report))
                 if refusal is None:
                     await self._wait_for_pciehp(port, on=on)

@@ -160,6 +160,18 @@ async def test_a_power_off_with_an_override_can_be_repeated():
             assert code == 0, output
 
 
+@pytest.mark.parametrize("protects_drives", [False, True])
+@pytest.mark.parametrize("power_controller", [False, True])
+async def test_only_the_same_power_off_of_a_drive_counts_as_repeated(protects_drives, power_controller):
+    slot = port(1, dpc=True, slot={"number": 1, "power_controller": power_controller})
+    shape = Shape(slot + card(1, "nvme", **{"class": 0x010802}), PORT, CARD)
+    async with start_host(shape, Mode.PROTECT, protects_drives=protects_drives) as host:
+        for _ in range(2):
+            code, output = await host.run("power", "off", PORT, "--yes", "--override", "nvme")
+            assert code == 0, output
+        assert (await host.run("power", "off", PORT, "--yes", "--override", "/data")).exit_code == ExitCode.USAGE
+
+
 async def test_two_nics_with_one_unlisted_placeholder_are_switched_off_without_an_override():
     fields = {"class": 0x020000, "serial": "00-00-00-00-12-34-56-78"}
     slots = (port(n, dpc=True, slot={"number": n, "power_controller": True}) + card(n, "igb", **fields) for n in (1, 2))

@@ -12,6 +12,12 @@ from .failures import Sign
 KERNEL_REPORTER: Final = "kernel"  # the service, which does not read the messages of drivers
 
 
+class UnreadableCards(msgspec.Struct, frozen=True):
+    """The list of cards cannot be read, so any card may be missing."""
+
+    why: str
+
+
 class Card(msgspec.Struct, frozen=True, omit_defaults=True):
     """A remembered card, as its first function was last seen. The ids are 0 if it was lost before it was listed."""
 

@@ -12,7 +12,7 @@ import msgspec
 from holdfast.services.fabric.hardware.interface import Resources
 from holdfast.shared.decisions.effects import Effect
 from holdfast.shared.health.device_state import DeviceFacts
-from holdfast.shared.health_rules.cards import Card
+from holdfast.shared.health_rules.cards import Card, UnreadableCards
 from holdfast.shared.pcie import Address, Incarnation
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import EventData
@@ -98,7 +98,7 @@ class QueryDeviceUses(msgspec.Struct, Effect[tuple[Use, ...]], frozen=True):
     claim_for: str | None = None
 
 
-class QueryRememberedCards(msgspec.Struct, Effect[tuple[Card, ...]], frozen=True):
+class QueryRememberedCards(msgspec.Struct, Effect[tuple[Card, ...] | UnreadableCards], frozen=True):
     """Query the host's list of cards, which also has those that have disappeared."""
 
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from holdfast.shared.health_rules.cards import Card
+from holdfast.shared.health_rules.cards import Card, UnreadableCards
 from holdfast.shared.linux import (
     BlockingCallRunner,
     CallTimeoutError,
@@ -96,13 +96,18 @@ class UseFinder:
             _log.warning("cannot read the md superblocks", why=str(error))
             return {}
 
-    async def read_remembered_cards(self) -> tuple[Card, ...]:
-        """Return the host's list of cards; none if it cannot be read, which the host's health reports."""
+    async def read_remembered_cards(self) -> tuple[Card, ...] | UnreadableCards:
+        """Return the host's list of cards, or why it cannot be read."""
         try:
             return await self._disk_reads.run("cards", self._inventory.read_cards, timeout_s=_INVENTORY_TIMEOUT_S)
-        except (CallTimeoutError, OSError, ValueError) as error:
-            _log.warning("cannot read the list of cards", why=str(error))
-            return ()
+        except CallTimeoutError:
+            why = f"was not read within {_INVENTORY_TIMEOUT_S:g} s"
+        except OSError as error:
+            why = f"cannot be read ({error.strerror})"
+        except ValueError:
+            why = "is damaged, or of a later release"
+        _log.warning("cannot read the list of cards", why=why)
+        return UnreadableCards(f"the list of cards, {self._inventory.path}, {why}")
 
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return the functions of each interface, disk and GPU name; none if sysfs cannot be read."""

@@ -8,6 +8,7 @@ from typing import Final
 from holdfast.services.fabric.ledger.effects import QueryDeviceUses, QueryRememberedCards, QueryVfioFunctions
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.health_rules.card_failures import ACCEPT_COMMAND
+from holdfast.shared.health_rules.cards import UnreadableCards
 from holdfast.shared.health_rules.inventory import list_missing_cards
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
@@ -167,7 +168,8 @@ async def _find_peer_risks(
     own, others = _split_at(topology, port)
     if not any(may_have_peers(function.identity) for function in (*own, *others)):
         return ()
-    missing = list_missing_cards(await QueryRememberedCards(), topology)
+    cards = await QueryRememberedCards()
+    missing = [] if isinstance(cards, UnreadableCards) else list_missing_cards(cards, topology)
     lost = {card.address: card.identity for card in missing if port not in card.path}
     risks = []
     for function in own:
@@ -185,7 +187,29 @@ async def _find_peer_risks(
             applies = request.scope is Scope.LINK_RESET  # the slot of a pulled card may be switched off
             advice = _advise_for_lost_peer(card.address)
             risks.append(Risk(RiskKind.PEERS, f"{card.address}: {link.risk}", applies, advice=advice))
+    if isinstance(cards, UnreadableCards):
+        risks += _list_unknown_peer_risks(topology, request, port, affected, cards.why)
     return tuple(risks)
+
+
+def _list_unknown_peer_risks(
+    topology: Topology, request: Open, port: Address, affected: Collection[Address], why: str
+) -> Iterator[Risk]:
+    """Yield what only the list of cards could rule out: a missing twin of a GPU here, or a missing GPU here."""
+    own, others = _split_at(topology, port)
+    advice = "Try again, or see `holdfast check`"
+    for function in filter(_can_be_linked, own):
+        description = f"{function.address}: cannot determine whether a linked GPU is missing, because {why}"
+        yield Risk(RiskKind.PEERS, description, function.address in affected, advice=advice)
+    if any(map(_can_be_linked, others)):
+        for vacant in (item for item in topology.subtree(port) if item.is_port and not topology.children(item.address)):
+            description = f"{vacant.address}: cannot determine whether it has lost a linked GPU, because {why}"
+            yield Risk(RiskKind.PEERS, description, request.scope is Scope.LINK_RESET, advice=advice)
+
+
+def _can_be_linked(function: Function) -> bool:
+    """Return whether a second card of this model would count as a peer."""
+    return find_peer_link(function.identity, (function,)) is not None
 
 
 def _advise_for_lost_peer(lost: Address) -> str:

@@ -7,6 +7,7 @@ import pytest
 
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client._claim import CardClaim
+from holdfast.shared.health_rules.cards import UnreadableCards
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Intent, LeasePreview, Mode, PreviewLease, Priority, Use, UseKind
@@ -198,6 +199,28 @@ async def test_a_gpu_that_has_dropped_out_is_still_a_peer(mode, stopped):
         if not stopped:
             assert (await host.run("reset", CARD, "--yes")).exit_code == ExitCode.POLICY
             assert (await host.run("reset", CARD, "--yes", "--override", "peers")).exit_code == 0
+
+
+async def test_a_gpu_is_not_reset_while_a_missing_twin_cannot_be_ruled_out():
+    async with start_host(make_gpus(2, _H100_SXM), Mode.PROTECT) as host:
+        host.inject("hang", "0000:02:00.0", reason="link_down", until="never")
+        await asyncio.sleep(60)
+        host.kernel.cards_error = UnreadableCards("its disk hangs")
+        for port_address in (PORT, "0000:00:02.0"):
+            query = PreviewLease(Address.parse(port_address), Priority.USER, intent=Intent(unbinds_drivers=True))
+            refusal = (await host.connect().call("fabric.preview", query, LeasePreview)).refused
+            assert "cannot determine" in refusal.message
+        code, output = await host.run("reset", CARD, "--yes")
+        assert (code, "its disk hangs" in output) == (ExitCode.POLICY, True), output
+        assert (await host.run("reset", CARD, "--yes", "--override", "peers")).exit_code == 0
+
+
+@pytest.mark.parametrize("kind", ["drive", "GPUs without a bridge connector"])
+async def test_a_card_that_cannot_be_linked_is_reset_without_the_list_of_cards(kind):
+    async with start_host(_HARMLESS[kind], Mode.PROTECT) as host:
+        host.kernel.cards_error = UnreadableCards("its disk hangs")
+        code, output = await host.run("reset", CARD, "--yes")
+        assert code == 0, output
 
 
 async def test_the_remedy_for_a_gpu_whose_twin_has_dropped_out_is_no_reset():

@@ -250,4 +250,14 @@ async def test_the_fabric_reads_the_list_of_cards_beside_its_ledger(tree: LinuxT
     tree.file("sys/class/dmi/id/product_uuid", "another machine")
     assert not await kernel.read_remembered_cards()
     ledger.with_name("cards.json").write_text("{")
-    assert not await kernel.read_remembered_cards()
+    assert "is damaged" in (await kernel.read_remembered_cards()).why
+
+
+async def test_a_list_of_cards_whose_read_blocks_is_unknown(tree: LinuxTree) -> None:
+    fifo = tree.file("state/ledger").with_name("cards.json")
+    os.mkfifo(fifo)
+    kernel = LinuxKernel(PciSysfs(tree.root), {}, ledger=Path("/state/ledger"))
+    try:
+        assert "was not read within 1 s" in (await kernel.read_remembered_cards()).why
+    finally:
+        os.close(os.open(fifo, os.O_RDWR))

@@ -31,7 +31,7 @@ from holdfast.shared.handover.slot_choice import (
     leave_slots_above,
 )
 from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
-from holdfast.shared.health_rules.cards import Card
+from holdfast.shared.health_rules.cards import Card, UnreadableCards
 from holdfast.shared.pcie import Address, Function, Identity, Incarnation, Topology, check_incarnation
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import (
@@ -117,6 +117,7 @@ class SimulatedKernel:
         self.switched_off: dict[Address, list[float]] = {}  # for the checker: when a slot's power-off was requested
         self.on_step: Callable[[str], None] = lambda _: None  # called before each driver call
         self.cards: tuple[Card, ...] = ()  # the stored list
+        self.cards_error: UnreadableCards | None = None  # as if the disk of that list had failed
         self.state_files: dict[str, bytes] = {}  # its other files there
         self.blocked: set[Address] = set()  # functions with a config access that waits for a reset
         self.has_kprobes = False  # with which the fabric knows the port of each recovery
@@ -552,9 +553,9 @@ class SimulatedKernel:
         """Refuse the error."""
         return f"the simulated kernel cannot inject an error at {error.function}"
 
-    async def read_remembered_cards(self) -> tuple[Card, ...]:
+    async def read_remembered_cards(self) -> tuple[Card, ...] | UnreadableCards:
         """Return the list that the kernel service has stored."""
-        return self.cards
+        return self.cards_error or self.cards
 
     async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
         """Return none: the model has no arrays."""

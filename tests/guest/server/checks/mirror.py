@@ -1,4 +1,4 @@
-"""How long the mirror that holds the ledger and the NATS store stalls when one of its drives is pulled."""
+"""How long the mirror that holds the ledger and the NATS store stalls when a drive is pulled, or fails."""
 
 import time
 from collections.abc import Iterator
@@ -13,22 +13,23 @@ from tests.guest.server.mirror import DATA_FILE
 
 from .row import Row, compare_times
 
-_MARGINS_S: Final = {"default": 0.1, "override `drive`": 1.0}
-_ACTIONS: Final[dict[Action, str]] = {"pull": "without DPC", "yank": "with DPC"}
+_PULLS: Final[dict[Action, str]] = {"pull": "is pulled, without DPC", "yank": "is pulled, with DPC"}
+_ACTIONS: Final[dict[Action, str]] = {**_PULLS, "stuck 3": "fails in its slot"}
+_MARGINS_S: Final = {"default": (0.1, _ACTIONS), "override `drive`": (1.0, _PULLS)}
 _SLOT: Final = BAY_A21  # the member that has DPC
 
 
 def check_mirror(bed: ServerBed, runs: int = 3) -> Iterator[Row]:
-    """Pull a member of the mirror under writes, and compare the medians of each pull's longest stall."""
+    """Lose a member of the mirror under writes, and compare the medians of each loss's longest stall."""
     bed.stop_holdfast()
     alone = {action: [_pull_member(bed, action).stall_s for _ in range(runs)] for action in _ACTIONS}
-    for setting, margin_s in _MARGINS_S.items():
+    for setting, (margin_s, actions) in _MARGINS_S.items():
         bed.protects_drives = setting != "default"
         with bed.protected():
-            for action, name in _ACTIONS.items():
+            for action, name in actions.items():
                 results = [_pull_member(bed, action) for _ in range(runs)]
                 stalls_s = [result.stall_s for result in results]
-                check = f"mirror stall when a drive is pulled, {name} ({setting})"
+                check = f"mirror stall when a drive {name} ({setting})"
                 row = compare_times(check, alone[action], stalls_s, margin_s)
                 if errors := sum(result.errors for result in results):
                     row = row._replace(protect=f"{row.protect}, {errors} I/O errors", met=False)

@@ -156,9 +156,10 @@ class RegisterAccessor:
                 await kernel.bind_services(port, services)
             case Verb.BIND_AND_COMPARE:
                 await kernel.bind_services(port, services, topology.children(port))
-            case Verb.BIND_AND_REPLACE:
+            case Verb.BIND_AND_REPLACE | Verb.BIND_AND_REPLACE_NEW:
                 card = topology.children(port)
-                incarnations = [expected[function.address] for function in card if function.address in expected]
+                known = expected if operation.verb is Verb.BIND_AND_REPLACE else {}
+                incarnations = [known[function.address] for function in card if function.address in known]
                 await kernel.hand_over(port, HandOverAction.REPLACE_POWERED, card, incarnations=incarnations)
             case Verb.REMOVE:
                 return 0 if await kernel.remove_function(port, expected.get(port)) else NO_ANSWER

@@ -26,6 +26,7 @@ class Verb(StrEnum):
     BIND = "bind"  # rebind them
     BIND_AND_COMPARE = "compare"  # rebind pciehp, and have the card enumerated again if the topology has another one
     BIND_AND_REPLACE = "replace"  # rebind pciehp, and have it enumerate the slot's card again
+    BIND_AND_REPLACE_NEW = "replace_new"  # the same for a card that the kernel has enumerated since the lease opened
     # Remove a function that is gone or was replaced. No answer: a driver has not finished unbinding.
     REMOVE = "forget"
     RESCAN = "rescan"  # rescan the bus below the port; 0 while the scan is running
@@ -43,6 +44,7 @@ KERNEL_VERBS: Final = frozenset(
         Verb.BIND,
         Verb.BIND_AND_COMPARE,
         Verb.BIND_AND_REPLACE,
+        Verb.BIND_AND_REPLACE_NEW,
         Verb.REMOVE,
         Verb.RESCAN,
     }

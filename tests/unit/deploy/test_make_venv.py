@@ -10,8 +10,8 @@ from tests.docs.blocks import ROOT
 PYTHON = """#!/bin/sh
 case "$FAULT $*" in
     old*sys.exit* | no-venv*ensurepip*) exit 1 ;;
-    old*print*) echo 3.10 ;;
-    *print*) echo 3.12 ;;
+    old*print*) echo 3.14 ;;
+    *print*) echo 3.15 ;;
     *"-m venv"*) mkdir -p "$3/bin"; cp "$0" "$3/bin/python"; touch "$3/bin/pip" "$3/pyvenv.cfg" ;;
     interrupted*pip*) touch venv/damaged; kill -TERM $PPID ;;
     killed*pip*) touch venv/damaged; kill -KILL $PPID ;;
@@ -38,8 +38,8 @@ def make_venv(tmp_path):
 @pytest.mark.parametrize(
     ("fault", "advice"),
     [
-        ("old", "needs Python 3.11 or newer, but python3 is 3.10"),
-        ("no-venv", "apt-get install python3.12-venv"),
+        ("old", "needs Python 3.15 or newer, but python3 is 3.14"),
+        ("no-venv", "apt-get install python3.15-venv"),
         ("interrupted", "Type the same command again"),
         ("killed", ""),
     ],

@@ -6,7 +6,7 @@ and events are published after that. The caller holds one of `locks`.
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -60,8 +60,6 @@ from .traces import PortTraces
 from .use_checks import DeviceUseChecks
 
 _EVENT_ID_BYTES: Final = 12  # unguessable: a forged duplicate would make the stream drop the event
-
-R = TypeVar("R")
 
 
 class EffectExecutor:
@@ -121,7 +119,7 @@ class EffectExecutor:
         """End the claims on disks that no operation needs any more."""
         await self.use_checks.release_spent_claims(self.state)
 
-    async def run_command(self, command: EffectCoroutine[R]) -> R:
+    async def run_command[R](self, command: EffectCoroutine[R]) -> R:
         """Execute a command's effects in order, and return its result."""
         return await run_with_effects(command, self.execute_effect)
 

@@ -9,7 +9,7 @@ the operation check with the fabric, whose reply is authoritative (P9).
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from holdfast.shared.decisions.effects import EffectCoroutine, run_with_effects
 from holdfast.shared.pcie import Address, Function, Presence, RegisterValue, Topology, is_answered
@@ -32,8 +32,6 @@ from .host_resources import SharedHostState
 _PRESENCE_POLL_S: Final = 1.0  # between presence checks while a slow driver binds
 _COMMAND_BITS_TO_CLEAR: Final = reg.Command.BUS_MASTER | reg.Command.SERR  # on a safe removal, as in Linux
 _UNREQUESTED: Final = Intent()
-
-R = TypeVar("R")
 
 
 class LeaseRefusedError(RefusedError):
@@ -61,7 +59,7 @@ class SlotOperationLease(LeaseHandle):
         """Record in the fabric's ledger whether the slot is off on purpose, so that a successor knows."""
         await self.await_while_held(self._host.fabric.execute(self, (), switched_off=off))
 
-    async def run_effects(self, logic: EffectCoroutine[R]) -> R:
+    async def run_effects[R](self, logic: EffectCoroutine[R]) -> R:
         """Run `logic` to completion, executing its effects. Raises FencedError once the lease is lost."""
         return await run_with_effects(logic, self._execute_effect)
 
@@ -80,7 +78,7 @@ class SlotOperationLease(LeaseHandle):
                 self._host.context.events.publish(effect.data, effect.port, lease=self.id)
                 return None
 
-    async def await_while_held(self, work: Coroutine[Any, Any, R]) -> R:
+    async def await_while_held[R](self, work: Coroutine[Any, Any, R]) -> R:
         """Await `work`, or raise FencedError as soon as the lease is lost."""
         task = await run_until_stopped(self.lost.wait(), work, expected=(BusError, RefusedError, FencedError))
         if task.cancelled():

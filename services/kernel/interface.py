@@ -7,7 +7,7 @@ one contract.
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from datetime import datetime
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.health_rules.cards import Card, Evidence
@@ -17,13 +17,11 @@ from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import DriverCall, DriverReply
 
-T_co = TypeVar("T_co", covariant=True)
 
-
-class KernelStream(Protocol[T_co]):
+class KernelStream[T](Protocol):
     """Messages that the kernel queues, in order, until they are read or its buffer overflows."""
 
-    def read(self) -> Sequence[T_co]:
+    def read(self) -> Sequence[T]:
         """Return some of the oldest messages without blocking; none only if none is queued. Raises OSError."""
 
     async def wait(self) -> None:

@@ -5,7 +5,7 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import msgspec
 import psutil
@@ -40,7 +40,6 @@ _REPLY_TIMEOUT_S: Final = 1.0  # short: a request may go to a dead process, and 
 _CRASHED: Final = 'crashed"'  # the end of the event name in a crash log line
 _VOTE: Final = f'"event":"{EventType.RECOVERY_VOTE}"'
 
-T = TypeVar("T")
 
 # A switch with slots below a hotplug port with DPC, and a separate root port without DPC.
 TOPOLOGY: Final = (
@@ -146,7 +145,7 @@ class ChaosBench(Bench):
         """Send a request. A refusal is returned, not raised."""
         return await super().request(subject, message, reply, timeout_s=timeout_s)
 
-    async def eventually(
+    async def eventually[T](
         self, probe: Callable[[], Awaitable[T | None]], description: str, timeout_s: float | None = None
     ) -> T:
         """Poll until there is a result, and return it."""

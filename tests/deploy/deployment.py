@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from . import engine
 
@@ -17,8 +17,6 @@ UP_TIMEOUT_S: Final = 240.0
 HEALTHY_TIMEOUT_S: Final = 120.0
 WAIT_TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.2
-
-T = TypeVar("T")
 
 
 class Deployment:
@@ -145,7 +143,7 @@ class Deployment:
 
     # --- Waiting ---
 
-    def eventually(self, probe: Callable[[], T | None], description: str, timeout_s: float = WAIT_TIMEOUT_S) -> T:
+    def eventually[T](self, probe: Callable[[], T | None], description: str, timeout_s: float = WAIT_TIMEOUT_S) -> T:
         """Poll `probe` until it returns something other than None, and return that."""
         deadline = time.monotonic() + timeout_s
         while True:

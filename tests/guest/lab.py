@@ -10,7 +10,7 @@ import signal
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from holdfast.services.laboratory.stack.experiment import (
     ExperimentConfig,
@@ -31,8 +31,6 @@ from holdfast.shared.settings.target import BusTarget
 from .guest import Guest
 from .holdfast import Holdfast
 
-T = TypeVar("T")
-
 _BUS_MASTER: Final = int(Command.BUS_MASTER)
 CARD: Final = "virtio-rng-pci"  # in every slot at the start; reports errors
 
@@ -47,7 +45,7 @@ class GuestInjector:
         self.lock = asyncio.Lock()
         self._injections: set[asyncio.Task[Any]] = set()
 
-    async def run_in_thread(self, work: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, work: Callable[[], T]) -> T:
         """Run a blocking operation on the guest without blocking the event loop."""
         async with self.lock:
             return await asyncio.to_thread(work)

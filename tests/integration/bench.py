@@ -7,7 +7,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import msgspec
 import pytest
@@ -48,8 +48,6 @@ _QUIET_POLL_COUNT: Final = 6
 # For real processes, unless a test is about timeouts: no process is considered dead because the machine is busy, and a
 # restarted coordinator takes over before the fabric expires its predecessor's leases.
 LONG_TIMEOUTS: Final = {"HOLDFAST_OWNER_S": "10", "HOLDFAST_ALLOWED_S": "10", "HOLDFAST_GRACE_S": "60"}
-
-T = TypeVar("T")
 
 
 class ForkedStack(SubprocessStack):
@@ -252,7 +250,7 @@ class Bench:
                 f"no event {event_type} of {port} within {timeout_s} s; the last ones:\n{recent}"
             ) from None
 
-    async def eventually(
+    async def eventually[T](
         self, probe: Callable[[], Awaitable[T | None]], description: str, timeout_s: float = EVENT_TIMEOUT_S
     ) -> T:
         """Call `probe` until it returns something other than None, and return that."""

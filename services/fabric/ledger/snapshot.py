@@ -8,7 +8,7 @@ It holds each slot's enables as software set them. Neither a lease's mask nor th
 
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -31,7 +31,7 @@ _HOLD_MASK_BITS: Final = _MASK_BITS_BY_REGISTER | {reg.DPC_CONTROL: DPC_TRIGGER_
 _TRANSIENT_BITS: Final = NEVER_RESTORED_BITS | {reg.PM_CONTROL: reg.PM_POWER_STATE}
 _ROM_INDEX: Final = 6  # in sysfs
 
-AssignedRanges: TypeAlias = tuple[tuple[int, int, int], ...]  # the index in sysfs, the CPU address and the size
+type AssignedRanges = tuple[tuple[int, int, int], ...]  # the index in sysfs, the CPU address and the size
 
 
 def list_assigned_ranges(resources: Resources) -> AssignedRanges:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 import uvloop
@@ -34,7 +34,6 @@ from .results import (
 from .rig import start_rig
 from .table import BENCHMARKS
 
-R = TypeVar("R")
 _COLUMNS: Final = (
     "BENCHMARK",
     "MEASUREMENT",
@@ -103,7 +102,7 @@ def run_benchmarks(
 class _UvloopRuntime(CommandRuntime):
     """Uses the same event loop as the services, because a baseline in a slower one would flatter them."""
 
-    def run(self, work: Coroutine[Any, Any, R]) -> R:
+    def run[R](self, work: Coroutine[Any, Any, R]) -> R:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(work)
 

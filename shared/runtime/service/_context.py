@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterable
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import structlog
@@ -22,8 +22,6 @@ from ._event_publisher import EventPublisher
 from ._ownership import HostOwnership
 
 _DEDUP_ID_BYTES: Final = 12
-
-R = TypeVar("R", bound=Message)
 
 
 class _AttachedEvent(msgspec.Struct, frozen=True):
@@ -106,7 +104,7 @@ class ServiceContext:
             key, record, on_stored, note=msgspec.json.encode(unconfirmed).decode() if unconfirmed else ""
         )
 
-    def decode_and_replay(self, entries: Iterable[KvRecordEntry], kind: type[R]) -> tuple[R, ...]:
+    def decode_and_replay[R: Message](self, entries: Iterable[KvRecordEntry], kind: type[R]) -> tuple[R, ...]:
         """Decode the records. On the first call, also publish the events that a predecessor may not have.
 
         The stream may have some of those events already; it deduplicates them by id.

@@ -1,7 +1,7 @@
 """Scripted hardware for roll-forward tests: config spaces, a clock that `Pause` advances, and links that train."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from holdfast.shared.decisions.effects import Effect
 from holdfast.shared.pcie import (
@@ -49,8 +49,6 @@ from tests.unit.fabric.fake_hardware import (
     UP,
     make_config_space,
 )
-
-F = TypeVar("F", bound=EventData)
 
 BRIDGE_CONTROL = reg.BRIDGE_CONTROL.offset
 COMMAND = reg.COMMAND.offset
@@ -249,7 +247,7 @@ class ScriptedHardware:
 
     # --- Running the logic ---
 
-    def emitted(self, kind: type[F]) -> list[F]:
+    def emitted[F: EventData](self, kind: type[F]) -> list[F]:
         return [event.data for event in self.events if isinstance(event.data, kind)]
 
     def handle_effect(self, effect: Effect[Any]) -> object:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, SuspendPreparation, WatchdogStatus
 from holdfast.services.fabric.hardware.port_support import make_port_support
@@ -56,8 +56,6 @@ from .sysfs import SysfsReader
 _RESCAN_WAIT_S: Final = 0.1  # as in LinuxKernel
 _UNCORRECTABLE_SOURCE_SHIFT: Final = 16  # of the ERR_FATAL/NONFATAL source in Error Source Identification
 _SYSFS_WRITE_S: Final = 0.01  # the fabric makes each in a process of its own
-
-T = TypeVar("T")
 
 
 class UnboundDriver(NamedTuple):
@@ -158,7 +156,7 @@ class SimulatedKernel:
     def _hiding_reset(self, port: Address) -> AbstractAsyncContextManager[None]:
         return self.slots[port].ignoring_link_changes() if self.has_pciehp(port) else nullcontext()
 
-    def spawn_thread(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn_thread[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run work in the kernel."""
         task = asyncio.get_running_loop().create_task(work, context=self._context.copy())
         self._tasks.add(task)

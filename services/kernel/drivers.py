@@ -35,7 +35,6 @@ from holdfast.shared.linux import (
     read_device_facts,
     read_text,
     read_vfio_access,
-    resolve_links,
     restore_vfio_access,
     retry_while_unreadable,
     write_text,
@@ -339,7 +338,7 @@ class SysfsDriverBinder:
             self._record_as_offline(function, UnboundDriver("", (), inode))
 
     def _bus_directory(self, function: Address) -> str:
-        bridge = resolve_links(self._files.function_directory(function)).parent
+        bridge = self._files.function_directory(function).resolve().parent
         return str(bridge / "pci_bus" / str(function).rpartition(":")[0])
 
     def _restore_function(self, function: Address, *, was_reset: bool) -> DriverResult:
@@ -408,7 +407,7 @@ class SysfsDriverBinder:
 
         Those without a driver keep the one they get.
         """
-        bus_dir = next(resolve_links(self._files.function_directory(port)).glob("pci_bus/*"), None)
+        bus_dir = next(self._files.function_directory(port).resolve().glob("pci_bus/*"), None)
         if bus_dir is None:
             raise SysfsError(f"{port} has been removed")
         with self._enumeration_lock_by_bus[str(bus_dir)]:

@@ -34,7 +34,6 @@ from holdfast.shared.linux import (
     parse_address_or_none,
     read_card_functions,
     read_text,
-    resolve_links,
     write_in_subprocess,
 )
 from holdfast.shared.pcie import Address
@@ -83,7 +82,7 @@ class LinuxHost:
         bus = self._files.root / "sys/class/pci_bus" / str(function).rpartition(":")[0]  # outlasts the function
         if not bus.exists():
             return None
-        names = reversed(resolve_links(bus).parts[:-2])
+        names = reversed(bus.resolve().parts[:-2])
         bridges = list(itertools.takewhile(bool, map(parse_address_or_none, names)))
         # From the root down, bridges alternate between those that lead to a link and upstream ports.
         may_be_port = len(bridges) % 2 == 0

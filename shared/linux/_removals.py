@@ -24,7 +24,6 @@ from ._sysfs import (
     parse_address_or_none,
     raise_if_local_error,
     read_text,
-    resolve_links,
 )
 
 # With forced threading (threadirqs, PREEMPT_RT) irq/N-pciehp runs only the hard handler, and irq/N-s-pciehp the
@@ -71,7 +70,7 @@ class RemovalInspector:
 
     def is_being_removed(self, port: Address) -> bool:
         """Return whether the port itself, or a bridge above it, is being removed."""
-        device_dir = resolve_links(self._files.function_directory(port))
+        device_dir = self._files.function_directory(port).resolve()
         while (function := parse_address_or_none(device_dir.name)) is not None and device_dir.exists():
             # A write to `remove` deletes that file first, and only then waits for the lock.
             if not (device_dir / "remove").exists() or (function != port and self._may_be_removing(function)):

@@ -163,17 +163,6 @@ def list_directory(directory: Path) -> tuple[str, ...]:
         return ()
 
 
-def resolve_links(path: Path) -> Path:
-    """Return a path with its links resolved, as far as they exist.
-
-    Before Python 3.13, `Path.resolve` raises if a link is deleted while it is being read, as when a device is removed.
-    """
-    try:
-        return path.resolve()
-    except FileNotFoundError:
-        return path.resolve()
-
-
 def link_target_name(link: Path | str) -> str | None:
     """Return the last component of a link's target, such as a driver's name. Raises HostUnreadableError."""
     target = _read_link(link)

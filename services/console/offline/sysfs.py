@@ -19,7 +19,6 @@ from holdfast.shared.linux import (
     list_directory,
     list_port_services,
     read_text,
-    resolve_links,
 )
 from holdfast.shared.pcie import Address, parse_function, read_from_image
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE, LINK_STATUS, LinkStatus
@@ -74,7 +73,7 @@ def read_sysfs_tree(root: Path, *, low_impact: bool = False, leased: Collection[
 def _is_leased_endpoint(directory: Path, leased: Collection[Address]) -> bool:
     if (directory / "pci_bus").exists() or link_target_name(directory / "physfn") is not None:
         return False
-    return not {*map(str, leased)}.isdisjoint(resolve_links(directory).parts)
+    return not {*map(str, leased)}.isdisjoint(directory.resolve().parts)
 
 
 def _may_wake_on_read(directory: Path, active_buses: set[tuple[int, int]]) -> bool:
@@ -89,7 +88,7 @@ def _may_wake_on_read(directory: Path, active_buses: set[tuple[int, int]]) -> bo
     state = read_text(directory / "power_state")
     if (address.domain, address.bus) in active_buses:
         return state == "D3cold"
-    if is_runtime_suspended(resolve_links(directory).parent):
+    if is_runtime_suspended(directory.resolve().parent):
         return True
     if state is not None:
         return state == "D3cold"

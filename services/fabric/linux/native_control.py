@@ -9,7 +9,7 @@ the firmware's table of error sources (HEST) decides: without one, there is no f
 from itertools import takewhile
 from typing import Final
 
-from holdfast.shared.linux import PciSysfs, list_directory, parse_address_or_none, read_text, resolve_links
+from holdfast.shared.linux import PciSysfs, list_directory, parse_address_or_none, read_text
 from holdfast.shared.pcie import Address, parse_function
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE, EXTENDED_START
 from holdfast.shared.protocol.fabric import PortService
@@ -95,7 +95,7 @@ def find_acpiphp_bridges(files: PciSysfs) -> tuple[Address, ...]:
     }
     # /sys/class/pci_bus/BUS links to BRIDGE/pci_bus/BUS. A root bus has no bridge with an address.
     bridges = (
-        parse_address_or_none(resolve_links(files.root / "sys/class/pci_bus" / bus).parent.parent.name) for bus in buses
+        parse_address_or_none((files.root / "sys/class/pci_bus" / bus).resolve().parent.parent.name) for bus in buses
     )
     return tuple(
         sorted(

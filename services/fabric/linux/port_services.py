@@ -21,7 +21,6 @@ from holdfast.shared.linux import (
     list_directory,
     list_port_services,
     parse_address_or_none,
-    resolve_links,
     write_in_subprocess,
 )
 from holdfast.shared.pcie import Address
@@ -68,7 +67,7 @@ def slot_of_sysfs_device(files: PciSysfs, device: str) -> Address:
 
 def find_slot_port(files: PciSysfs, function: Address) -> Address:
     """Return the nearest port above a function that has a hotplug service, or the function itself if none has."""
-    for above in resolve_links(files.function_directory(function)).parents:
+    for above in files.function_directory(function).resolve().parents:
         port = parse_address_or_none(above.name)
         if port is None:
             break

@@ -20,7 +20,7 @@ from holdfast.services.fabric.hardware.interface import SlotName
 from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.files.file_format import FILE_FORMAT, read_stored
 from holdfast.shared.handover.slot import SysfsSlot
-from holdfast.shared.linux import PciSysfs, list_directory, parse_address_or_none, read_text, resolve_links
+from holdfast.shared.linux import PciSysfs, list_directory, parse_address_or_none, read_text
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import PortService
 
@@ -100,7 +100,7 @@ class SlotNameRecords:
         for name in (name for name in list_directory(root / _SLOTS_DIR) if _number_of(name) in numbers):
             bus, _, device = (read_text(root / _SLOTS_DIR / name / "address") or "").rpartition(":")
             # /sys/class/pci_bus/BUS links to PORT/pci_bus/BUS.
-            port = parse_address_or_none(resolve_links(root / "sys/class/pci_bus" / bus).parent.parent.name)
+            port = parse_address_or_none((root / "sys/class/pci_bus" / bus).resolve().parent.parent.name)
             if port is not None and device == "00":
                 current[port] = name
         return current

@@ -15,7 +15,6 @@ from holdfast.shared.linux import (
     parse_address_or_none,
     raise_if_local_error,
     read_text,
-    resolve_links,
     vfio_nodes,
 )
 from holdfast.shared.pcie import Address
@@ -77,7 +76,7 @@ def read_device_names(files: PciSysfs) -> dict[str, tuple[Address, ...]]:
     parents = _ParentFinder()
     for kind in _NAMED_DEVICE_CLASSES:
         for name in list_directory(files.root / "sys/class" / kind):
-            if functions := parents.find(resolve_links(files.root / "sys/class" / kind / name)):
+            if functions := parents.find((files.root / "sys/class" / kind / name).resolve()):
                 by_name[name] = tuple(sorted({*functions, *by_name.get(name, ())}))
     return by_name
 
@@ -109,7 +108,7 @@ class _ParentFinder:
             return frozenset(adapter for name, adapter in ports if match and name == int(match[1], 16))
         if _NVME_SUBSYSTEM_REGEX.fullmatch(path.name):
             controllers = filter(_NVME_CONTROLLER_REGEX.fullmatch, list_directory(path))
-            return frozenset().union(*(self.find(resolve_links(path / name)) for name in controllers))
+            return frozenset().union(*(self.find((path / name).resolve()) for name in controllers))
         return self.find(path.parent) if path.name else frozenset()
 
 
@@ -131,10 +130,10 @@ def _read_nvmet_exports(root: Path, disks: Mapping[str, BlockDevice]) -> Iterato
     for export in sorted((*subsystems.glob("*/namespaces/*"), *subsystems.glob("*/passthru"))):
         path = read_text(export / "device_path") or ""
         if read_text(export / "enable") == "1" and path.startswith("/dev/"):  # a file is covered by its mount
-            name = resolve_links(root / path.lstrip("/")).name
+            name = (root / path.lstrip("/")).resolve().name
             key = next((key for key, disk in disks.items() if disk.name == name), name)
             functions = functions_of_disks(disks, [key]) or find_parent_functions(
-                resolve_links(root / "sys/class/nvme" / name)
+                (root / "sys/class/nvme" / name).resolve()
             )
             detail = f"nvmet exports {name} ({export.relative_to(subsystems)})"
             yield DeviceInUse(UseKind.EXCLUSIVELY_CLAIMED, name, functions, detail)
@@ -157,7 +156,7 @@ def read_disks(root: Path) -> Iterator[tuple[str, BlockDevice]]:
     blocks = root / "sys/class/block"
     parents = _ParentFinder()
     for name in list_directory(blocks):
-        path = resolve_links(blocks / name)
+        path = (blocks / name).resolve()
         if read_text(path / "hidden") == "1":
             continue  # one path of a multipath NVMe namespace
         file = read_text(path / "loop/backing_file") or ""  # the kernel has it open without claiming it
@@ -226,7 +225,7 @@ def _class_entries_below(directory: Path, functions: Iterable[Address]) -> Itera
 def _read_interfaces(root: Path, selected: Iterable[Address]) -> Iterator[DeviceInUse]:
     interfaces = root / "sys/class/net"
     for name in _class_entries_below(interfaces, selected):
-        functions = find_parent_functions(resolve_links(interfaces / name))
+        functions = find_parent_functions((interfaces / name).resolve())
         if int(read_text(interfaces / name / "flags") or "0", 16) & _IFF_UP:
             yield DeviceInUse(UseKind.NETWORK_INTERFACE, name, functions, f"{name} is up")
         else:
@@ -260,7 +259,7 @@ def _read_cxl_memory(files: PciSysfs, functions: Iterable[Address]) -> Iterator[
     devices = files.root / "sys/bus/cxl/devices"
     described = set[Address]()
     for endpoint in (devices / name for name in list_directory(devices) if name.startswith("endpoint")):
-        owners = find_parent_functions(resolve_links(endpoint / "uport"))
+        owners = find_parent_functions((endpoint / "uport").resolve())
         for decoder in (name for name in list_directory(endpoint) if name.startswith("decoder")):
             described |= owners
             region = read_text(endpoint / decoder / "region")
@@ -291,7 +290,7 @@ def _shows_console(root: Path, boot_display: Address) -> bool:
     bound = [read_text(consoles / name / "name") or "" for name in names if read_text(consoles / name / "bind") != "0"]
     drawing = [name for name in bound if not name.endswith("dummy device")]
     if drawing and all(name.endswith("frame buffer device") for name in drawing):
-        owners = [find_parent_functions(resolve_links(path)) for path in (root / "sys/class/graphics").glob("fb[0-9]*")]
+        owners = [find_parent_functions(path.resolve()) for path in (root / "sys/class/graphics").glob("fb[0-9]*")]
         # The firmware's frame buffer is a platform device, which has the display as its parent only since Linux 6.9.
         return not owners or any(boot_display in functions or not functions for functions in owners)
     return bool(drawing) or not names

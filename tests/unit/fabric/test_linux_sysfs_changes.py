@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from holdfast.services.fabric.linux import port_services
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.linux.sysfs_changes import _WRITE_IN_ORDER_SCRIPT, unbind_and_remove
-from holdfast.shared.linux import PciSysfs, SysfsError, _removals, resolve_links, write_in_subprocess
+from holdfast.shared.linux import PciSysfs, SysfsError, _removals, write_in_subprocess
 from holdfast.shared.protocol.fabric import Mode, PortService
 
 from .fake_hardware import DOWN, ROOT, UP
@@ -107,18 +107,6 @@ async def test_port_is_not_rebound_while_a_device_above_it_is_being_removed(
         await rescan_task
     if not by_slot:  # the port has gone with its switch, which is no failure
         assert [line for line in logs if line["log_level"] == "error"] == []
-
-
-def test_link_that_is_deleted_while_it_is_resolved_is_no_error(tmp_path, monkeypatch):
-    link, readlink = tmp_path / "0000:02:00.0", os.readlink
-    link.symlink_to("elsewhere")
-
-    def delete_and_read(path):
-        link.unlink()
-        return readlink(path)
-
-    monkeypatch.setattr(os, "readlink", delete_and_read)
-    assert resolve_links(link) == link
 
 
 async def test_no_process_is_inspected_for_bridges_that_are_no_slots(

@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -28,7 +27,7 @@ def replies(monkeypatch):
     """The replies of the drivers, by the kind of query."""
     by_kind = {}
     monkeypatch.setattr(_device_facts, "query_driver", lambda kind, *_: by_kind.get(kind, ""))
-    monkeypatch.setattr(_device_facts, "resolve_links", lambda _: Path("/sys/devices"))
+    monkeypatch.setattr(_device_facts, "_LIVE_SYSFS", "/")
     return by_kind
 
 

@@ -8,7 +8,6 @@ of the expression become the fields of the event.
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -40,7 +39,7 @@ class MessagePattern(NamedTuple):
     marker: str
     pattern: str
     event: type[LogEvent]
-    fixed_fields: Mapping[str, Any] = MappingProxyType({})
+    fixed_fields: Mapping[str, Any] = frozendict()
     marker_is_ambiguous: bool = False
 
 

@@ -22,7 +22,8 @@ for process in /proc/[0-9]*; do grep -E '^(Name|Uid|Cap...|NoNewPrivs):' $proces
 PRINT_UNCOMPILED_MODULES: Final = """
 import importlib, os, sys
 importlib.import_module("holdfast.services.{service}.__main__")
-files = [getattr(module, "__cached__", None) for module in list(sys.modules.values())]
+files = [spec.cached for module in list(sys.modules.values()) if (spec := getattr(module, "__spec__", None))]
+assert any(files)
 print(*[file for file in files if file and not os.path.exists(file)], sep="\\n", end="")
 """
 

@@ -13,8 +13,7 @@ STATES: Final = {file.name.partition(".")[0]: file for file in sorted((Path(__fi
 def extract(file: Path, directory: Path) -> None:
     """Unpack one of the captures."""
     with tarfile.open(file) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4
-        archive.extractall(directory)  # noqa: S202 - a script of this directory wrote it
+        archive.extractall(directory, filter="data")
 
 
 def unpack(release: str, directory: Path) -> Path:

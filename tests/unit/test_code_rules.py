@@ -46,7 +46,7 @@ def read_modules(top: Path) -> tuple[Module, ...]:
 
 
 def imports_of(module: Module) -> Iterator[str]:
-    """Yield all imports of a module, including local and type-only ones, as `a.b.c` for `from a.b import c`."""
+    """Yield all imports of a module, including local and lazy ones, as `a.b.c` for `from a.b import c`."""
     package = module.name if module.is_package else module.name.rpartition(".")[0]
     for node in module.statements:
         if isinstance(node, ast.Import):
@@ -99,16 +99,6 @@ def indirect_imports(tree: Iterable[Module]) -> Iterator[str]:
         for name in imports_of(module)
     }
     yield from (f"{module.name} imports {name}" for module in tree for name in imports_of(module) if name in borrowed)
-
-
-def raises_in_except_star(tree: Iterable[Module]) -> Iterator[str]:
-    """Yield each `raise` inside `except*`. Python 3.11.3 and older wrap it in a group, which no handler catches."""
-    for module in tree:
-        for node in module.statements:
-            if isinstance(node, ast.TryStar) and any(
-                isinstance(item, ast.Raise) for handler in node.handlers for item in ast.walk(handler)
-            ):
-                yield f"{module.name}: line {node.lineno}"
 
 
 def imports_outside_holdfast(tree: Iterable[Module]) -> Iterator[str]:
@@ -169,7 +159,7 @@ Rule = Callable[[Iterable[Module]], Iterator[str]]
 RULES: Final[dict[Rule, tuple[dict[str, str], str]]] = {
     import_cycles: (
         {
-            "services/a.py": "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from .package import b\n",
+            "services/a.py": "lazy from .package import b\n",
             "services/package/__init__.py": "",
             "services/package/b.py": "def late():\n    import holdfast.services.a\n",
         },
@@ -185,10 +175,6 @@ RULES: Final[dict[Rule, tuple[dict[str, str], str]]] = {
     indirect_imports: (
         {"shared/a.py": "from holdfast.shared.b import Path", "shared/b.py": "from pathlib import Path"},
         "holdfast.shared.a imports holdfast.shared.b.Path",
-    ),
-    raises_in_except_star: (
-        {"shared/a.py": "try:\n    pass\nexcept* OSError as failed:\n    raise ValueError from None"},
-        "holdfast.shared.a: line 1",
     ),
     imports_outside_holdfast: (
         {"services/a.py": "import holdfast.shared.b\nimport shared.b"},

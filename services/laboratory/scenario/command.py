@@ -123,14 +123,11 @@ async def _run_scenarios(
         async with job_slots:
             return await run(selected)
 
-    failures: list[Exception] = []
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(run_when_free(selected)) for selected in scenarios]
     except* Failure as failed:
-        failures += failed.exceptions
-    if failures:
-        raise failures[0]
+        raise failed.exceptions[0] from None
     return tuple(task.result() for task in tasks)
 
 

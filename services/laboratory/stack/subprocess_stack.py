@@ -132,15 +132,12 @@ class SubprocessStack:
         # The simulator and the fabric are spawned first, but not awaited: each service waits for its dependencies.
         for service in reversed(self.services):
             await self.spawn(service)
-        failures: list[Exception] = []
         try:
             async with asyncio.TaskGroup() as group:
                 for service in self.services:
                     group.create_task(self.processes[service].wait_ready(_READY_TIMEOUT_S))
         except* ProcessError as failed:
-            failures += failed.exceptions
-        if failures:
-            raise _pick_root_cause(failures)
+            raise _pick_root_cause(failed.exceptions) from None
 
     async def start_nats(self) -> None:
         """Start the NATS server. After a restart it listens on the same port."""

@@ -194,9 +194,7 @@ class PatchedNatsClient(Client):
         """Close the socket at once, discarding unsent data."""
         writer = getattr(self._transport, "_io_writer", None)
         if writer is not None:
-            # Python 3.11.2, which is Debian 12's, cannot abort a TLS connection that is closing.
-            with contextlib.suppress(AttributeError):
-                writer.transport.abort()
+            writer.transport.abort()
 
     async def shut_down(self, timeout_s: float) -> None:
         """Drain and close the connection within a bounded time, whatever the server does."""
@@ -215,7 +213,7 @@ class PatchedNatsClient(Client):
         self._pending.clear()
         self._pending_data_size = 0
         self._violations.clear()  # the permissions may change; the new denials arrive before `_on_reconnected`
-        # nats-py would wait for the transport to close, which Python 3.11.2 does not signal for every TLS connection.
+        # nats-py would wait for the aborted transport without a time limit, and report its error again.
         self._transport = None
         await super()._attempt_reconnect()
 
@@ -398,8 +396,7 @@ class SubscriptionGroup:
 async def _await_with_reliable_cancel(work: Coroutine[Any, Any, None]) -> None:
     """Await `work`. If the caller is cancelled, keep cancelling `work` until it ends.
 
-    One cancellation is not enough. In Python 3.11, `asyncio.wait_for` swallows it if it coincides with the timeout or
-    with a failure, and nats-py's loop over the servers then runs forever.
+    One cancellation is not enough, because nats-py swallows `CancelledError` in several places.
     """
     task = asyncio.ensure_future(work)
     try:

@@ -42,9 +42,8 @@ def _pending_cancellations() -> int:
 def translate_errors(client: PatchedNatsClient, subject: str) -> Iterator[None]:
     """Fail at once if the connection is down, and translate nats-py's exceptions into BusError.
 
-    Also restore lost cancellations. nats-py uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation
-    that coincides with a result or a failure, as when a frozen process resumes. The task would then send heartbeats
-    forever, or be awaited forever.
+    Also restore lost cancellations: nats-py swallows `CancelledError` in several places, such as a flush. The task
+    would then send heartbeats forever, or be awaited forever.
     """
     if not client.can_send:
         raise client.auth_error or BusUnreachable(f"{subject}: not connected to NATS; nothing was sent")

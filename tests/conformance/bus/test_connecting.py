@@ -38,8 +38,6 @@ async def test_unreachable_server_is_named_with_advice_and_without_secrets() -> 
 
 
 async def test_cancellation_swallowed_by_the_client_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In Python 3.11 `asyncio.wait_for` swallows a cancellation that coincides with a failure of its awaitable."""
-
     async def ignore_first_cancel(*_: object, **__: object) -> None:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Event().wait()

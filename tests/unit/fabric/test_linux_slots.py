@@ -4,7 +4,6 @@ import asyncio
 import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -275,7 +274,7 @@ async def test_hand_over_for_a_removal_stores_nothing(tree: LinuxTree) -> None:
     tree.file(f"sys/bus/pci/devices/{UP}/reset_method", "bus\n")
     tree.file(f"sys/bus/pci/devices/{UP}/class", "0x010802")
     tree.pull_card(ROOT)
-    read_only: Any = MappingProxyType({})
+    read_only: Any = frozendict()
     kernel = LinuxKernel(PciSysfs(tree.root), read_only)
     await kernel.hand_over(ROOT, HandOverAction.KEEP, ())
     assert tree.written == [(PCIEHP_BIND, f"{ROOT}:{PCIEHP}")]

@@ -19,7 +19,7 @@ def make_app():
 @contextlib.asynccontextmanager
 async def serve(app):
     """Yield a function that connects to `app` and sends some text."""
-    writers = []  # newer Python versions close a connection when its writer is garbage-collected
+    writers = []  # a connection closes when its writer is garbage-collected
     async with http_server.serve_http(app, ("127.0.0.1", 0), None) as url, contextlib.AsyncExitStack() as stack:
 
         async def connect(text=""):

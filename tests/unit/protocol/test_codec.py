@@ -62,9 +62,9 @@ def test_refusal_is_distinguished_from_a_reply_by_its_tag() -> None:
         (b'{"what": "remove", "target": "3b:00.0", "spede": 1}', "spede"),
         (b'{"what": "remove", "target": 7}', "7 is not a PCI address"),
         (b'{"what": "remove", "target": "\xff\xfe"}', "JSON"),
-        (b'{"spede": ' + b"[" * 10_000 + b"]" * 10_000 + b"}", "recursion|spede"),  # Python 3.14 nests deeper
-        (b"\x91" * 10_000 + b"\x00", "msgpack|Expected `object`"),  # Python 3.14 nests deeper
-        (b"\x81\xa5spede" + b"\x91" * 10_000 + b"\x00", "recursion|spede"),  # Python 3.14 nests deeper
+        (b'{"spede": ' + b"[" * 10_000 + b"]" * 10_000 + b"}", "recursion|spede"),  # the stack's size decides
+        (b"\x91" * 10_000 + b"\x00", "msgpack|Expected `object`"),  # the stack's size decides
+        (b"\x81\xa5spede" + b"\x91" * 10_000 + b"\x00", "recursion|spede"),  # the stack's size decides
     ],
 )
 def test_a_malformed_message_names_what_is_wrong(data: bytes, names: str) -> None:

@@ -19,11 +19,11 @@ CLIENT = cast("Any", SimpleNamespace(can_send=True))
 async def test_cancellation_is_not_lost_to_a_reply_or_an_error(
     outcome: type[Exception] | None,
 ) -> None:
-    """`asyncio.wait_for` loses it before Python 3.12, so a caller that retries after errors would never stop."""
+    """Otherwise a caller that retries after errors would never stop."""
 
     async def send_request() -> None:
         with translate_errors(CLIENT, "somewhere"):
-            with contextlib.suppress(asyncio.CancelledError):  # as `wait_for` does
+            with contextlib.suppress(asyncio.CancelledError):  # as nats-py does in a flush
                 await asyncio.Event().wait()
             if outcome is not None:
                 raise outcome

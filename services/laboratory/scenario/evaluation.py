@@ -133,9 +133,9 @@ def _check_device_results(scenario: Scenario, run: ScenarioObservations) -> Iter
     """Check each function's result. Unless the scenario says otherwise, it must be kept or stay unregistered (P3)."""
     before = run.before.devices
     after = run.after.devices
-    for function in sorted({*before, *after, *scenario.outcome}):
+    for function in sorted({*before, *after, *scenario.file.outcome}):
         old_entry = before.get(function)
-        expected_result = scenario.outcome.get(
+        expected_result = scenario.file.outcome.get(
             function, DeviceResult.KEPT if old_entry is not None and old_entry.present else None
         )
         result, why = classify_holdfast_result(function, old_entry, after.get(function), run.events)

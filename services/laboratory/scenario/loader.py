@@ -85,8 +85,7 @@ def _build_scenario(document: dict[str, Any], path: Path) -> tuple[Scenario, fro
     )
     file = from_builtins(document, ScenarioHeader)
     topology = _read_topology(file, path)
-    outcome = {Address.parse(function): result for function, result in file.outcome.items()}
-    scenario = Scenario(path, file, topology, _settings_environment(file), steps, outcome)
+    scenario = Scenario(path, file, topology, _settings_environment(file), steps)
     functions = parse_topology(topology).functions
     virtual = (address for spec in functions if spec.sriov for address in spec.sriov.vf_addresses(spec.address))
     return scenario, frozenset((*(spec.address for spec in functions), *virtual))
@@ -154,7 +153,7 @@ def _find_vacuous_checks(scenario: Scenario, functions: frozenset[Address]) -> I
     yield from _find_unknown_references(scenario, runs)
     addresses = {
         *(pattern.port for pattern in patterns),
-        *scenario.outcome,
+        *scenario.file.outcome,
         *(expected.function for expected in file.expected_registers),
     }
     yield from (f"there is no {function} in the topology" for function in addresses - functions - {None})

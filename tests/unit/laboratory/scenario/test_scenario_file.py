@@ -2,13 +2,12 @@
 
 import tomllib
 from pathlib import Path
-from typing import Final, get_args
+from typing import Final
 
-import msgspec
 import pytest
 
 from holdfast.services.laboratory.scenario.loader import ScenarioError, load_scenario, parse_scenario
-from holdfast.services.laboratory.scenario.model import ForbiddenEvent, RunCliCommand, ScenarioHeader
+from holdfast.services.laboratory.scenario.model import ForbiddenEvent, RunCliCommand
 from holdfast.services.laboratory.stack.device_results import DeviceResult
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import EventType
@@ -41,13 +40,7 @@ def test_a_scenario_is_read() -> None:
     assert scenario.steps[0].schedule.upon.nth == 2
     assert scenario.steps[1].action == RunCliCommand(argv=("status",), expected_exit_code=3)
     assert scenario.file.forbidden_events == (ForbiddenEvent(event_type=EventType.DEVICE_ADDED),)
-    assert scenario.outcome == {Address.parse("3b:00.0"): DeviceResult.REMOVED}
-
-
-def test_no_table_has_addresses_for_keys() -> None:
-    # Before 0.23 msgspec leaves such keys as strings, and no function would be found in the topology.
-    for field in msgspec.structs.fields(ScenarioHeader):
-        assert get_args(field.type)[:1] != (Address,), field.name
+    assert scenario.file.outcome == {Address.parse("3b:00.0"): DeviceResult.REMOVED}
 
 
 def test_inline_topology_includes_its_virtual_functions() -> None:

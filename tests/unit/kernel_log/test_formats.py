@@ -2,6 +2,7 @@
 
 import gzip
 import io
+from compression import zstd
 
 import pytest
 
@@ -29,6 +30,17 @@ def test_oversized_compressed_input_is_refused(monkeypatch: pytest.MonkeyPatch) 
     with pytest.raises(LogError, match=r"some\.log: larger than the limit of 5 MiB"):
         findings(gzip.compress(b"\0" * (6 << 20)))
     assert findings(gzip.compress(PLAIN.encode() + b"x" * (4 << 20)))
+
+
+@pytest.mark.parametrize("name", ["gzip", "xz", "bzip2", "zstd"])
+def test_truncated_compressed_input_is_refused(name):
+    with pytest.raises(LogError, match="cut short"):
+        findings(FILE_FORMS[name][:-20])
+
+
+def test_every_frame_of_a_zstd_file_is_read():
+    first, second = PLAIN[: len(PLAIN) // 2], PLAIN[len(PLAIN) // 2 :]
+    assert findings(zstd.compress(first.encode()) + zstd.compress(second.encode())) == findings(PLAIN.encode())
 
 
 def test_plain_log_has_the_expected_findings() -> None:

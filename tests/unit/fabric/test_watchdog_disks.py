@@ -331,6 +331,15 @@ def test_p11_the_process_starts_imports_and_opens_nothing_on_a_disk(tree, start,
         time.sleep(0.05)
 
 
+def test_the_process_locks_few_modules(tree, start):
+    listing = tree.root / "modules"
+    code = "sys.addaudithook(lambda event, _: event == 'os.rename' and print(*sys.modules, file=out, flush=True))"
+    start(f"out = open('{listing}', 'w')\n{code}")
+    modules = set(listing.read_text().split())
+    assert {watchdog.__name__, "glob"} <= modules
+    assert not modules & {"asyncio", "msgspec", "ssl", "holdfast.shared.client", "holdfast.services.laboratory"}
+
+
 @pytest.mark.parametrize(("iommu", "is_disabled"), [("ivhd0", True), ("dmar0", False)])
 def test_the_link_of_a_card_that_uses_ats_stays_up_on_an_intel_host(tree, monkeypatch, iommu, is_disabled):
     populate_slot(tree)

@@ -29,7 +29,7 @@ test: check
 test-system: setup
 	@tests/require chromium,chromium-browser,google-chrome=chromium lspci=pciutils promtool=prometheus \
 		docker-compose,docker=docker-compose rpmbuild=rpm rpmlint=rpmlint lintian=lintian \
-		slurmctld=slurmctld slurmd=slurmd ip=iproute2 strace=strace man=man-db faketime=faketime node=nodejs npm=npm
+		slurmctld=slurmctld slurmd=slurmd ip=iproute2 strace=strace man=man-db faketime=faketime
 	$(BIN)/pytest --tier system -n 4 --dist loadfile --no-loadscope-reorder $(SELECTION)
 
 # A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. One guest runs at a time,

@@ -20,10 +20,11 @@ from holdfast.shared.pcie.registers import DeviceType, SlotCapabilities
 from holdfast.shared.protocol import Message, Reason, Refused, encode, fabric, requests
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.released_names import released_name
+from tests.node import require_node
 
 pytestmark = pytest.mark.system
 
-PARSER: Final = "@asyncapi/parser@3.6.3"
+PARSER: Final = "@asyncapi/parser@3.6.6"
 CHECK: Final = Path(__file__).parent / "asyncapi_check.mjs"
 INSTALL_S: Final = 100.0
 # The document targets 3.0.0, which all tools read. The note that 3.1.0 is newer is expected.
@@ -81,8 +82,7 @@ INVALID_CHANGES: Final[tuple[tuple[str, dict[str, Any]], ...]] = (
 @pytest.fixture(scope="module")
 def parser() -> Path:
     """Install the parser once, atomically, and return the directory that contains its node_modules."""
-    if shutil.which("node") is None or shutil.which("npm") is None:
-        pytest.skip("node or npm is missing: install Node.js to check with the AsyncAPI project's own parser")
+    require_node()
     caches = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     cache_dir = caches / "holdfast" / PARSER.replace("/", "-")
     if not (cache_dir / "node_modules").is_dir():

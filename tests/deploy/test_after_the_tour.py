@@ -4,8 +4,8 @@ import base64
 import json
 import os
 import re
-import subprocess
 import urllib.request
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +16,7 @@ from tests.deploy.host import Host
 from tests.deploy.reader import as_typed
 from tests.docs.blocks import ROOT, TOUR_PAGE
 from tests.docs.shell import DocShell
+from tests.node import install_examples, run_in
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
 SCALED = ("aer", "coordinator", "dpc", "hotplug")
@@ -103,15 +104,8 @@ async def test_a_browser_shows_the_failed_recovery_that_the_tour_explains(stack)
 
 
 def test_the_javascript_examples_work_and_a_subscriber_gets_each_missed_event_once(stack, folder):
-    def run(*command):
-        result = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=200, check=False)
-        assert result.returncode == 0, result.stderr
-        return result.stdout
-
-    (folder / "package.json").write_text("{}")
-    run(*re.search("`(npm install .*?)`", (ROOT / "docs/reference/nats.md").read_text())[1].split())
-    for name, text in zip(("inject", "fetch"), read_examples("nats.md", "js"), strict=True):
-        (folder / f"{name}.mjs").write_text(text.replace(":4222", f":{stack.environment['HOLDFAST_PORT']}"))
+    run = partial(run_in, folder)
+    install_examples(folder, stack.environment["HOLDFAST_PORT"])
     assert re.search(r"(?s)3b:00.0': 'kept'.*03:00.0': 'kept'", run("node", "inject.mjs"))
     before, missed = run("node", "fetch.mjs").splitlines(), []
     for device in ("03:00.0", "04:00.0", "05:00.0", "7f:00.0", "3b:00.0") * 2:

@@ -39,6 +39,7 @@ def make_venv(tmp_path):
     ("fault", "advice"),
     [
         ("old", "needs Python 3.15 or newer, but python3 is 3.14"),
+        ("old", "-c conda-forge python=3.15. Then add PYTHON=$HOME/python3.15/bin/python3"),
         ("no-venv", "apt-get install python3.15-venv"),
         ("interrupted", "Type the same command again"),
         ("killed", ""),

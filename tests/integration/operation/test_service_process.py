@@ -138,8 +138,8 @@ async def test_wrong_library_version_is_reported_before_startup(tmp_path: Path) 
     dist_info.mkdir()
     (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: nats-py\nVersion: 2.9.1\n")
     code, _, stderr = await run_python("-c", TEST_SERVICE_SOURCE, environ={"PYTHONPATH": str(tmp_path)})
-    assert "nats-py<2.18,>=2.16 (2.9.1 is installed)" in stderr
-    assert "pip install 'nats-py<2.18,>=2.16'" in stderr
+    assert "nats-py<2.18,>=2.17 (2.9.1 is installed)" in stderr
+    assert "pip install 'nats-py<2.18,>=2.17'" in stderr
     assert code == 2
 
 

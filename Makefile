@@ -39,7 +39,8 @@ test-guest: setup
 	$(BIN)/pytest --tier guest $(SELECTION)
 
 # Before a release: the long combinations that the tiers leave out, every simulated stack as real processes, newer kernels.
-# Also check for security advisories for the images in deploy/common.yaml and the packages in constraints.txt.
+# Also check for security advisories for the images in deploy/common.yaml, the packages in constraints.txt, and
+# those in deploy/packages/pins.toml.
 campaign: setup
 	$(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m campaign
 	FLEETS=processes $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m 'not chaos and not deploy' tests/integration
@@ -91,9 +92,9 @@ differ-guest: setup
 	@$(REQUIRE_QEMU)
 	$(BIN)/python -m tests.guest.differential $(DIFFER)
 
-# Builds the .deb and the RPM for x86-64 and arm64 into dist/; see docs/install.md.
+# Builds the .deb and the RPM for x86-64 and arm64 into dist/; see docs/install.md. PACKAGES=--help lists the options.
 packages: setup
-	$(BIN)/python -m deploy.packages.build
+	$(BIN)/python -m deploy.packages.build $(PACKAGES)
 
 # Only the .deb for this machine's architecture.
 deb: setup
@@ -127,6 +128,7 @@ $(VENV)/.dev: pyproject.toml constraints.txt
 constraints: setup
 	$(BIN)/pip install --quiet --upgrade --upgrade-strategy eager --editable '.[dev]'
 	(head -n 1 constraints.txt; $(BIN)/pip freeze --exclude-editable) > constraints.new && mv constraints.new constraints.txt
+	$(BIN)/python -m deploy.packages.pins
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .import_linter_cache

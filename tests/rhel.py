@@ -1,7 +1,10 @@
 """How RHEL differs from the systems that the tests run on, according to its source."""
 
+import tarfile
 from pathlib import Path
 from typing import Final
+
+from holdfast.services.laboratory.stack.nats_server import find_nats_binary
 
 # @system-service of RHEL 8's systemd (src/shared/seccomp-util.c), without the calls that only 32-bit systems have.
 # It has nothing newer than statx: no io_uring, rseq, clone3, close_range, faccessat2 or pidfd.
@@ -33,7 +36,8 @@ SYSTEM_CALLS_OF_RHEL_8: Final = """
     writev
 """
 
-# In FIPS mode these are OpenSSL's constructors. They take no parameters of BLAKE2, and refuse a use for security.
+# In FIPS mode, RHEL's own Python has OpenSSL's constructors. They take no parameters of BLAKE2, and refuse a use for
+# security. That affects an installation with pip, and not the RPM.
 _FIPS_HASHLIB: Final = """
 import hashlib
 
@@ -56,4 +60,13 @@ def write_fips_module(directory: Path, name: str) -> Path:
     """Write a module whose import makes `hashlib` behave as that of RHEL in FIPS mode, and return its file."""
     file = directory / f"{name}.py"
     file.write_text(_FIPS_HASHLIB)
+    return file
+
+
+def write_nats_archive(directory: Path, name: str = "nats-server-v2.15.1-linux-amd64") -> Path:
+    """Pack the tests' nats-server, which is static too, as the NATS project does. The RPM for RHEL 8 needs that."""
+    file = directory / f"{name}.tar.gz"
+    with tarfile.open(file, "w:gz", compresslevel=0, dereference=True) as archive:
+        archive.add(find_nats_binary(), f"{name}/nats-server")
+        archive.add(Path(__file__).parents[1] / "LICENSE", f"{name}/LICENSE")
     return file

@@ -5,23 +5,47 @@ import shutil
 import subprocess
 import sys
 import zipfile
-from collections.abc import Iterable
-from pathlib import Path, PurePath
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Final
 
-from .wheels import PYTHONS, REPOSITORY
+from packaging.utils import parse_wheel_filename
+
+from . import interpreter
+from .component import REPOSITORY, Component
 
 DEPLOY: Final = REPOSITORY / "deploy"
 HOME: Final = "usr/lib/holdfast"
+LICENSES: Final = "usr/share/licenses/holdfast"
 _PROGRAMS: Final = "usr/libexec/holdfast"
-_LIBRARIES: Final = "lib/python3.11/site-packages"  # the directories of later Pythons are links to it
 _ELF_MAGIC: Final = b"\x7fELF"
 
 
-def assemble(root: Path, wheels: Iterable[Path], machine: str) -> None:
-    """Write the files below `root`, for a machine such as x86_64."""
+def add_libraries(root: Path, wheels: Sequence[Path], machine: str) -> list[Component]:
+    """Add these wheels to the interpreter below `root`, and finish its files for a machine such as x86_64."""
+    for wheel in wheels:
+        with zipfile.ZipFile(wheel) as archive:
+            archive.extractall(root / interpreter.LIBRARIES)
+    prefix = root / interpreter.PREFIX
+    for module in prefix.rglob("*.py"):
+        if _starts_with(module, (b"#!",)):  # it is never run as a program
+            module.write_bytes(b"# " + module.read_bytes().removeprefix(b"#!"))
+    interpreter.compile_bytecode(root)
+    # Debugging symbols are most of the size of some binaries.
+    files = (file for file in prefix.rglob("*") if file.is_file(follow_symlinks=False))
+    binaries = [file for file in files if _starts_with(file, (_ELF_MAGIC,))]
+    subprocess.run([f"{machine}-linux-gnu-strip", "--strip-unneeded", *binaries], check=True)  # noqa: S603 - binutils
+    releases = (
+        parse_wheel_filename(wheel.name)[:2] for wheel in (*wheels, *prefix.rglob("*.whl"))
+    )  # ensurepip has one
+    return [Component(name, str(version), "PyPI") for name, version in releases if name != "holdfast"]
+
+
+def add_own_files(root: Path, nats_server: Path) -> None:
+    """Write the programs, the units, the settings and the manual below `root`."""
     home = root / HOME
-    _create_environment(home, wheels, machine)
+    install(home / "bin", nats_server)
+    (root / interpreter.PREFIX / "bin/nats-server").symlink_to("../../bin/nats-server")  # for `up` and `demo`
     shutil.copytree(DEPLOY / "packages/bin", home / "bin", dirs_exist_ok=True)
     install(home / "bin", DEPLOY / "deb/pin-host-name")
     _move_programs_to_libexec(root)
@@ -48,6 +72,17 @@ def assemble(root: Path, wheels: Iterable[Path], machine: str) -> None:
     write_compressed(share / "doc/holdfast/changelog.gz", (REPOSITORY / "CHANGELOG.md").read_text())
 
 
+def list_components(root: Path, components: Iterable[Component]) -> None:
+    """Write the list of versions, and the license texts."""
+    lines = ["# name\tversion\torigin\n"]
+    install(root / LICENSES, REPOSITORY / "LICENSE")
+    for component in sorted(components):
+        lines.append(f"{component.name}\t{component.version}\t{component.origin}\n")
+        if component.licenses:
+            install(root / LICENSES / component.name, *component.licenses)
+    (root / "usr/share/holdfast/components.txt").write_text("".join(lines))
+
+
 def install(directory: Path, *files: Path) -> None:
     """Copy files into a directory, which is created if necessary."""
     directory.mkdir(parents=True, exist_ok=True)
@@ -58,28 +93,15 @@ def install(directory: Path, *files: Path) -> None:
 def write_compressed(file: Path, text: str) -> None:
     """Write a file as `gzip -9n` does."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_bytes(gzip.compress(text.encode(), mtime=0))
+    file.write_bytes(gzip.compress(text.encode(), compresslevel=9, mtime=0))
 
 
 def set_modes(root: Path) -> None:
     """Make programs executable and everything readable, whatever the umask and the modes in the wheels."""
     for path in (root, *root.rglob("*")):
         if not path.is_symlink():
-            path.chmod(0o755 if path.is_dir() or _starts_with(path, (b"#!", _ELF_MAGIC)) else 0o644)
-
-
-def _create_environment(home: Path, wheels: Iterable[Path], machine: str) -> None:
-    libraries = home / _LIBRARIES
-    for wheel in wheels:
-        _unpack(wheel, home)
-    (home / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
-    for python in PYTHONS:
-        (home / f"bin/python{python}").symlink_to(f"../../../bin/python{python}")
-        if not (directory := home / f"lib/python{python}").exists():
-            directory.symlink_to(libraries.parent.name)
-    # Debugging symbols are most of the size of some extension modules.
-    binaries = [file for file in home.rglob("*") if file.is_file() and _starts_with(file, (_ELF_MAGIC,))]
-    subprocess.run([f"{machine}-linux-gnu-strip", "--strip-unneeded", *binaries], check=True)  # noqa: S603 - binutils
+            is_executable = path.is_dir() or (".so." not in path.name and _starts_with(path, (b"#!", _ELF_MAGIC)))
+            path.chmod(0o755 if is_executable else 0o644)
 
 
 def _move_programs_to_libexec(root: Path) -> None:
@@ -89,26 +111,9 @@ def _move_programs_to_libexec(root: Path) -> None:
     domain, which may not connect to another machine.
     """
     install(root / _PROGRAMS)
-    for program in [file for file in (root / HOME / "bin").iterdir() if not file.is_symlink()]:
+    for program in list((root / HOME / "bin").iterdir()):
         program.rename(root / _PROGRAMS / program.name)
         program.symlink_to(f"../../../libexec/holdfast/{program.name}")
-
-
-def _unpack(wheel: Path, home: Path) -> None:
-    """Install a wheel. Those of one library for several Pythons differ only in their extension modules and metadata."""
-    with zipfile.ZipFile(wheel) as archive:
-        for member in archive.infolist():
-            match PurePath(member.filename).parts:
-                case (data, "scripts", name) if data.endswith(".data"):
-                    file = home / "bin" / name
-                case _:
-                    file = home / _LIBRARIES / member.filename
-            if not member.is_dir() and not file.exists():
-                file.parent.mkdir(parents=True, exist_ok=True)
-                content = archive.read(member)
-                if file.suffix == ".py" and content.startswith(b"#!"):  # a module, which is never run as a program
-                    content = b"# " + content.removeprefix(b"#!")
-                file.write_bytes(content)
 
 
 def _starts_with(file: Path, prefixes: tuple[bytes, ...]) -> bool:

@@ -14,16 +14,15 @@ Summary: Stops PCIe hotplug from removing a device during a reset or recovery
 License: Apache-2.0
 Group: System/Monitoring
 Packager: %{maintainer}
-# The libraries are private, and only one of the Pythons that they fit is needed.
+# The libraries are private.
 AutoReqProv: no
-Requires: (python3.12 or python3.13 or python3.14 or python3.15 or python3.11)
-Requires: glibc >= 2.28
+Requires: glibc >= %{holdfast_glibc}
 Requires: libgcc_s.so.1()(64bit)
 Requires: systemd >= 239
-Requires(post): (python3.12 or python3.13 or python3.14 or python3.15 or python3.11)
 Requires(post): coreutils, sed, systemd
-Requires(pre): findutils
+Requires(pre): findutils, grep
 Requires(preun): coreutils, findutils, sed, systemd
+Recommends: ca-certificates
 Recommends: kmod
 
 %description
@@ -34,7 +33,14 @@ hotplug before a reset and unmasks it after, whichever process dies.
 cp -a %{tree}/. %{buildroot}
 
 %pre
-if [ "$1" -gt 1 ]; then
+# If its command is killed, a `--local` hold of a release up to 0.11.0 restores the port with a path that
+# this package deletes.
+if grep -qsz '^JANITOR_PYTHON=/usr/lib/holdfast/bin/python3' /proc/[0-9]*/environ; then
+    echo "A holdfast command with --local is running. Upgrade when it has finished. Nothing was changed." >&2
+    exit 1
+fi
+# Those releases compiled their bytecode on the host, and listed it for fapolicyd.
+if [ -x %{home}/bin/bytecode ]; then
     %{home}/bin/bytecode remove
 fi
 
@@ -51,7 +57,6 @@ if [ "$1" -eq 0 ]; then
     fi
     systemctl --quiet --no-reload disable %{units} || :
     %{home}/systemd-239/link-drop-ins --remove
-    %{home}/bin/bytecode remove
 fi
 
 %postun
@@ -61,7 +66,7 @@ fi
 
 # Only now are the files of the previous release gone. Open leases continue through the restart.
 %posttrans
-%{home}/bin/bytecode compile
+[ ! -d %{home}/lib ] || rm -r %{home}/lib # bytecode that a command up to 0.11.0 wrote during the upgrade
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     systemctl try-restart holdfast-nats.service 'holdfast@*' holdfast-page.service holdfast-monitor.service \

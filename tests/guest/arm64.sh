@@ -7,10 +7,9 @@ options="-o APT::Architecture=arm64 -o APT::Architectures=arm64 -o Dir::State::s
 options="$options -o Dir::State::Lists=$PWD/lists -o Dir::Cache=$PWD -o APT::Sandbox::User="
 apt-get -qq $options update
 apt-get -qq $options download "$(apt-cache $options depends linux-image-arm64 | sed -n 's/.*Depends: //p')"
-apt-get -qq $options -y -d --no-install-recommends install python3 busybox-static libgcc-s1 dash coreutils
+apt-get -qq $options -y -d --no-install-recommends install busybox-static libgcc-s1 dash coreutils
 dpkg -x linux-image*.deb kernel
 for archive in archives/*.deb "$1"; do dpkg -x "$archive" root; done
-python3.11 -m compileall -q -s root -p / -x '/pygments/lexers/[a-z]' root/usr/lib/python3.11 root/usr/lib/holdfast/lib/python3.11 || true
 modules="crct10dif_common crct10dif_generic crc-t10dif crc64 crc64_rocksoft_generic crc64-rocksoft t10-pi nvme-core nvme"
 for module in $modules; do find kernel -name "$module.ko" -exec cp {} root \;; done
 cat > root/init <<INIT

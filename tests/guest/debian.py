@@ -1,7 +1,6 @@
 """Build the Debian package, and install and start it in a guest that runs systemd."""
 
 import hashlib
-import os
 import shutil
 import subprocess
 import sys
@@ -9,25 +8,23 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.shared.protocol.fabric import Mode
-from tests.releases import PREVIOUS_COMMIT
 
 from .guest import Guest
-from .packages import UnavailableError, locked
+from .packages import locked
 
 UNITS: Final = ("holdfast-nats", *(f"holdfast@{name}" for name in ("fabric", "kernel", "coordinator")))
 _REPOSITORY: Final = Path(__file__).parents[2]
 _BUILT: Final = _REPOSITORY / "build/test-packages"
 _SOURCE_DIRECTORIES: Final = ("holdfast", "services", "shared", "deploy", "docs")
 _SOURCE_FILES: Final = ("pyproject.toml", "constraints.txt", "README.md", "CHANGELOG.md", "LICENSE")
-_INSTALL_S: Final = 1500.0  # an emulated CPU needs minutes to compile the bytecode
+_INSTALL_S: Final = 1500.0  # an emulated CPU needs minutes
 _START_S: Final = 400
 
 
-def build_packages(directory: Path, *options: str, checkout: Path = _REPOSITORY) -> list[Path]:
+def build_packages(directory: Path, *options: str) -> list[Path]:
     """Build uncompressed packages with these options of deploy/packages/build.py, and return them."""
     command = [sys.executable, "-m", "deploy.packages.build", "--uncompressed", f"--output={directory}", *options]
-    environment = os.environ | {"PYTHONPATH": str(checkout)}  # the build imports the package, for its manual pages
-    return list(map(Path, subprocess.check_output(command, cwd=checkout, env=environment, text=True).splitlines()))
+    return list(map(Path, subprocess.check_output(command, cwd=_REPOSITORY, text=True).splitlines()))
 
 
 def build_once(architecture: str, *formats: str) -> list[Path]:
@@ -51,33 +48,11 @@ def _checksum_sources() -> str:
     return checksum.hexdigest()[:16]
 
 
-def build_previous_release(directory: Path) -> Path:
-    """Return the package of the previous release, built by its own script. Raises UnavailableError."""
-    archive = ["git", "archive", f"-o{directory}/tree.tar", PREVIOUS_COMMIT]
-    if subprocess.run(archive, cwd=_REPOSITORY, check=False).returncode:
-        raise UnavailableError(f"there is no commit {PREVIOUS_COMMIT} here; `git fetch --unshallow` gets it")
-    subprocess.run(["tar", "-xf", "tree.tar"], cwd=directory, check=True)
-    return build_packages(directory, "--format=deb", "--architecture=amd64", checkout=directory)[0]
-
-
 def build(directory: Path) -> Path:
     """Provide the package without compression, which costs an emulated CPU minutes. Its files are also in `root`."""
     (built,) = build_once("amd64", "deb")
     subprocess.run(["dpkg-deb", "-R", built, directory / "root"], check=True)
     return Path(shutil.copy(built, directory / "holdfast.deb"))
-
-
-def provide_bytecode(guest: Guest, package: Path) -> None:
-    """Compile the libraries of a package from `build` outside the guest, which saves its installation minutes.
-
-    The guest must be prepared. If its Python is another version, the installation compiles them as usual.
-    """
-    root, archive = package.with_name("root"), package.with_name("bytecode.tar")
-    if not archive.exists():
-        compile_all = [sys.executable, "-m", "compileall", "-q", "-s", root, "-p", "/", root / "usr/lib/holdfast/lib"]
-        subprocess.run(compile_all, check=True)
-        subprocess.run(["sh", "-c", 'find usr -name "*.pyc" | tar -cf "$0" -T -', archive], cwd=root, check=True)
-    guest.run(f"umask 022; tar -xf {archive} -C /")
 
 
 def install(guest: Guest, package: Path) -> None:
@@ -86,7 +61,7 @@ def install(guest: Guest, package: Path) -> None:
 
 
 def run_slow_command(guest: Guest, command: str) -> None:
-    """Run a command that must succeed, and that may compile the bytecode or wait for a service to start."""
+    """Run a command that must succeed, and that may unpack a package or wait for a service to start."""
     code, output = guest.start(command).wait(_INSTALL_S)
     assert code == 0, output
 

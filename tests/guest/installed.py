@@ -12,6 +12,7 @@ from .recovery.bed import RecoveryBed
 from .recovery.model import PORTS, Fault
 
 SETTINGS: Final = "/etc/holdfast/holdfast.conf"
+PYTHON: Final = "/usr/lib/holdfast/bin/python"
 _KEYS: Final = "/etc/holdfast/keys"
 _HUB: Final = "/etc/holdfast/hub"
 # Answers every query for an IPv4 address with 127.0.0.1.
@@ -118,7 +119,7 @@ def check_hub(guest: Guest) -> None:
 
     The host finds it through DNS, and needs no restart of it.
     """
-    name_server = guest.start('exec python3 -I -S -c "$PROGRAM"', PROGRAM=_NAME_SERVER)
+    name_server = guest.start(f'exec {PYTHON} -I -S -c "$PROGRAM"', PROGRAM=_NAME_SERVER)
     guest.run("rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 > /etc/resolv.conf; chmod 644 /etc/resolv.conf")
     run_slow(guest, "holdfast hub init hub.example.com")
     pid = show(guest, "holdfast-hub", "MainPID")
@@ -144,7 +145,7 @@ def _check_web_ui_of_hub(guest: Guest) -> None:
     run_slow(
         guest, "systemctl add-wants holdfast-hub holdfast-page; systemctl daemon-reload; systemctl start holdfast-page"
     )
-    program = f'timeout 300 python3 -I -c "$PROGRAM" "$(cat {_HUB}/page.password)"'
+    program = f'timeout 300 {PYTHON} -I -c "$PROGRAM" "$(cat {_HUB}/page.password)"'
     code, output = guest.start(program, PROGRAM=_AWAIT_OVERVIEW).wait(SLOW_S)
     assert code == 0, f"{output}\n{journal(guest)}"
     run_slow(guest, f"systemctl stop holdfast-page; rm -r {directory}/holdfast-page.service.d; systemctl daemon-reload")

@@ -10,16 +10,17 @@ from typing import Final
 from .packages import CACHE, UnavailableError, find_mirror, locked
 
 # What a server has, and what the tests use.
-_PACKAGES: Final = ("python3", "init-system-helpers", "pciutils", "procps", "iproute2", "e2fsprogs", "qemu-guest-agent")
-# The suites and the further packages of each system. Debian 11 has no Python 3.11, so only its systemd is used.
+_PACKAGES: Final = ("init-system-helpers", "pciutils", "procps", "iproute2", "e2fsprogs", "qemu-guest-agent")
+# The suites and the further packages of each system. Only the previous release needs python3. The glibc of Debian 11 is
+# too old for the packages, so only its systemd is used.
 _SYSTEMS: Final = {
-    "debian-12": (("bookworm",), ("systemd",)),
-    "debian-13": (("trixie",), ("systemd",)),
+    "debian-12": (("bookworm",), ("systemd", "python3")),
+    "debian-13": (("trixie",), ("systemd", "python3")),
     "storage": (
         ("bookworm",),
         ("systemd", "udev", "dbus", "kmod", "mdadm", "lvm2", "cryptsetup-bin", "btrfs-progs", "xfsprogs", "nvme-cli"),
     ),
-    "systemd-247": (("bookworm", "bullseye"), ("systemd/bullseye", "libsystemd0/bullseye", "rpm")),
+    "systemd-247": (("bookworm", "bullseye"), ("systemd/bullseye", "libsystemd0/bullseye", "rpm", "python3")),
 }
 
 

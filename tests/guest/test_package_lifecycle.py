@@ -4,9 +4,10 @@ from typing import Final
 
 import pytest
 
+from holdfast import __version__
 from tests.integration.secured import make_keys
 
-from . import debian, installed
+from . import debian, installed, previous_package
 from .held_tool import HeldTool
 from .installed import PORTS, SETTINGS, SLOW_S, run_slow
 from .kernels import Kernel
@@ -28,9 +29,9 @@ def package(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def old_package(tmp_path_factory):
+def old_package():
     try:
-        return debian.build_previous_release(tmp_path_factory.mktemp("previous"))
+        return previous_package.build("deb")
     except UnavailableError as missing:
         pytest.skip(str(missing))
 
@@ -38,6 +39,14 @@ def old_package(tmp_path_factory):
 @pytest.fixture(scope="module", params=VERSIONS)
 def system(request):
     return request.param
+
+
+@pytest.fixture(scope="module")
+def old_bytecode(system, old_package):  # noqa: ARG001 - it is compiled from that
+    try:
+        return previous_package.compile_bytecode(build_root(system))
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
 
 
 @pytest.fixture(scope="module")
@@ -55,36 +64,51 @@ def bed(system, tmp_path_factory):
 
 
 @pytest.fixture
-def guest(package, old_package, bed):  # noqa: ARG001 - the guest caches directories, so build before it boots
+def guest(package, old_bytecode, bed):  # noqa: ARG001 - the guest caches directories, so build before it boots
     return bed.guest
 
 
-def test_an_upgrade_and_a_rollback_keep_changed_settings_and_an_open_hold(guest, package, old_package):
+def test_an_upgrade_is_refused_during_a_local_hold(guest, package, old_package, old_bytecode):
+    guest.run(f"tar -xf {old_bytecode} -C /")
     debian.install(guest, old_package)
+    previous_package.check_local_hold_stops_upgrade(guest, f"dpkg --no-triggers -i {package}")
+    assert guest.run("dpkg-query --show --showformat='${db:Status-Status}' holdfast") == "installed"
+
+
+def test_an_upgrade_and_a_rollback_keep_changed_settings_and_an_open_hold(guest, package, old_package, old_bytecode):
+    if not guest.run("ls /usr/lib/holdfast"):  # the first test was not selected
+        guest.run(f"tar -xf {old_bytecode} -C /")
+        debian.install(guest, old_package)
     guest.run("sed -i '1i max_connections: 500' /etc/holdfast/nats.conf")
     installed.start_protecting(guest)
     configuration = guest.run(CONFIGURATION)
     for following in (package, old_package):
         tool = HeldTool(guest, Card.NIC.port, Card.NIC.function)
         pids, watchdog = debian.main_pids(guest), guest.run(WATCHDOG)
+        if following is old_package:
+            guest.run(f"tar -xf {old_bytecode} -C /")
         debian.install(guest, following)  # without a terminal, so a question about a conffile would fail
         debian.wait_for_services(guest)
         assert not pids & debian.main_pids(guest)
         assert guest.run(CONFIGURATION) == configuration
         tool.finish()
         assert tool.client.wait()[0] == 0, tool.output()
-        if following is package:  # the orders of 0.10.0 name no release, so a watchdog outlasts the rollback
+        previous_package.check_one_layout(guest, is_previous=following is old_package)
+        if __version__ != previous_package.VERSION:  # the watchdog of the same release stays
             guest.eventually(lambda old=watchdog: guest.run(WATCHDOG) not in {old, ""}, "the new watchdog")
         guest.eventually(lambda: not guest.pciehp_ports(), "the protection of the slots")
         run_slow(guest, f"holdfast hold {Card.NIC.function} --drivers unbind --wait 60 -- true")
 
 
-def test_a_new_installation_starts_nothing(guest, package):
+def test_a_new_installation_needs_no_python_and_starts_nothing(guest, package):
     run_slow(guest, "dpkg --no-triggers --purge holdfast")
+    pythons = (
+        "dpkg-query --show --showformat='${db:Status-Status} ${Package}\\n' '*python*' | sed -n 's/^installed //p'"
+    )
+    run_slow(guest, f"dpkg --no-triggers --force-unsafe-io --purge $({pythons}) && ! ls /usr/bin/python*")
     debian.install(guest, package)
     assert "HOLDFAST_MODE=observe" in guest.run(f"cat {SETTINGS}").splitlines()
     assert debian.main_pids(guest) == {"0"}
-    assert guest.run("ls /usr/lib/holdfast/lib/*/site-packages/holdfast/__pycache__/__init__.*")
 
 
 def test_a_recovery_is_protected(guest, bed):

@@ -7,24 +7,16 @@ import json
 
 import pytest
 
-from tests.rhel import SYSTEM_CALLS_OF_RHEL_8, write_fips_module
+from tests.rhel import SYSTEM_CALLS_OF_RHEL_8, write_nats_archive
 from tests.systemd_versions import AFTER_SYSTEMD_239
 
-from . import debian, installed
+from . import debian, installed, previous_package
 from .installed import SETTINGS, run_slow, show
-from .packages import Suite, UnavailableError
+from .packages import UnavailableError
 from .recovery.bed import boot_recovery_bed
 from .roots import build_root
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
-LIBRARIES = "/usr/lib/holdfast/lib/python3.11/site-packages"
-# What RHEL's rules come to for Python's bytecode. Debian's fapolicyd cannot read the RPM database for the other files.
-FAPOLICYD_RULES = """
-allow perm=any uid=0 : all
-allow perm=open all : trust=1
-deny_syslog perm=any all : ftype=application/x-bytecode.python
-allow perm=any all : all
-"""
 
 
 def rpm(guest, arguments):
@@ -36,18 +28,29 @@ def rpm(guest, arguments):
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory):
-    options = (tmp_path_factory.mktemp("package"), "--format=rpm", "--architecture=amd64")
-    return [debian.build_packages(*options, f"--rpm-release={release}")[0] for release in (1, 2)]
+    """The usual RPM, and a later one for RHEL 8. Both are later than that of the previous release."""
+    directory = tmp_path_factory.mktemp("package")
+    builds = (("--rpm-release=2",), ("--rpm-release=3", f"--nats-archive={write_nats_archive(directory)}"))
+    return [debian.build_packages(directory, "--format=rpm", "--architecture=amd64", *each)[0] for each in builds]
 
 
 @pytest.fixture(scope="module")
-def bed(kernel, packages, tmp_path_factory):
+def previous():
+    """The RPM of the previous release, and the command that provides its bytecode."""
+    try:
+        package = previous_package.build("rpm")
+        return package, f"tar -xf {previous_package.compile_bytecode(build_root('systemd-247'))} -C /"
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.fixture(scope="module")
+def bed(kernel, packages, previous, tmp_path_factory):  # noqa: ARG001 - the guest caches directories, so build first
     try:
         parameters = f"boot=systemd system={build_root('systemd-247')}"
         with boot_recovery_bed(kernel, tmp_path_factory.mktemp("bed"), parameters=parameters) as booted:
             assert booted.guest.run("systemctl show --property Version --value").startswith("247")
             debian.prepare(booted.guest)
-            rpm(booted.guest, f"--force-debian --install {packages[0]}")
             yield booted
     except UnavailableError as missing:
         pytest.skip(str(missing))
@@ -58,7 +61,24 @@ def guest(bed):
     return bed.guest
 
 
-def test_the_installed_services_run_on_systemd_247_without_a_warning(guest):
+def test_an_upgrade_from_the_previous_release_and_a_rollback_leave_nothing_of_the_other(guest, packages, previous):
+    old_package, provide_bytecode = previous
+    guest.run(provide_bytecode)
+    rpm(guest, f"--force-debian --install {old_package}")
+    upgrade = f"--force-debian --upgrade {packages[0]}"
+    previous_package.check_local_hold_stops_upgrade(guest, f"rpm --nodeps {upgrade}")
+    rpm(guest, upgrade)
+    previous_package.check_one_layout(guest, is_previous=False)
+    guest.run(provide_bytecode)
+    rpm(guest, f"--force-debian --upgrade --oldpackage --nopre {old_package}")  # as docs/install.md says
+    previous_package.check_one_layout(guest, is_previous=True)
+    assert previous_package.VERSION in run_slow(guest, "holdfast --version")
+    rpm(guest, "--force-debian --erase holdfast")
+
+
+def test_the_installed_services_run_on_systemd_247_without_a_warning(guest, packages):
+    guest.run("rm /usr/bin/python3*")
+    rpm(guest, f"--force-debian --install {packages[0]}")
     assert debian.main_pids(guest) == {"0"}
     installed.start_protecting(guest)
     installed.check_only_needed_services_run(guest)
@@ -82,15 +102,14 @@ def test_an_upgrade_keeps_the_settings_and_restarts_the_services(guest, packages
     assert not {"0", *pids} & {*debian.main_pids(guest), show(guest, "holdfast-hub", "MainPID")}
     assert guest.run(f"cat {SETTINGS}") == settings
     assert (
-        guest.run("rpm --query --queryformat '%{RELEASE}' holdfast; systemctl is-enabled holdfast.target") == "2enabled"
+        guest.run("rpm --query --queryformat '%{RELEASE}' holdfast; systemctl is-enabled holdfast.target") == "3enabled"
     )
 
 
-def imitate_rhel_8(guest, directory):
-    """Its systemd ignores newer directives, has its own list of system calls and mounts no tracefs. FIPS mode is on."""
+def imitate_rhel_8(guest):
+    """Its systemd ignores newer directives, has its own list of system calls and mounts no tracefs."""
     calls = " ".join(SYSTEM_CALLS_OF_RHEL_8.split())
     edits = f"-e '/^({'|'.join(AFTER_SYSTEMD_239)})=/d' -e 's/=@system-service/={calls}/'"
-    guest.run(f"cp {write_fips_module(directory, 'fips')} {LIBRARIES}; echo import fips > {LIBRARIES}/fips.pth")
     guest.run("while umount /sys/kernel/tracing; do :; done 2>/dev/null; ! test -e /sys/kernel/tracing/instances")
     guest.run(
         f"find /usr/lib/systemd/system/holdfast* -type f | xargs sed -Ei {edits}; "
@@ -100,14 +119,11 @@ def imitate_rhel_8(guest, directory):
     )
 
 
-def test_a_recovery_is_protected_on_an_imitation_of_rhel_8_in_fips_mode(guest, bed, tmp_path):
+def test_a_recovery_is_protected_on_an_imitation_of_rhel_8(guest, bed):
     run_slow(guest, "systemctl stop holdfast.target holdfast-ports.service")
-    imitate_rhel_8(guest, tmp_path)
+    imitate_rhel_8(guest)
     run_slow(guest, "systemctl start holdfast.target")
     assert {"statx", "io_uring_setup"} & set(show(guest, "holdfast@fabric", "SystemCallFilter").split()) == {"statx"}
-    assert (
-        "TypeError" in guest.start("/usr/lib/holdfast/bin/python -c 'import hashlib; hashlib.blake2b(key=1)'").wait()[1]
-    )
     assert "LoadCredential=" not in guest.run("systemctl cat holdfast-nats | grep -v '^#'")
     installed.check_only_needed_services_run(guest)
     installed.check_keys_are_secret(guest)
@@ -116,32 +132,10 @@ def test_a_recovery_is_protected_on_an_imitation_of_rhel_8_in_fips_mode(guest, b
     assert {check["name"]: check["says"] for check in checks}["kernel recoveries"] == "reported by kprobes"
     guest.run("test -d /sys/kernel/debug/tracing/instances/holdfast")
     installed.check_web_ui(guest)
-    guest.run(f"rm {LIBRARIES}/fips.*")
-
-
-def test_fapolicyd_lets_the_services_read_their_bytecode(guest):
-    names = ("fapolicyd", "liblmdb0", "libmagic1", "libmagic-mgc", "libcap-ng0")
-    for directory in map(Suite("bookworm").unpack, names):
-        guest.run(f"cd {directory}; tar c . | tar x -C / --keep-directory-symlink --skip-old-files")
-    prepare = (
-        "cd /etc/fapolicyd; mkdir -p /run/fapolicyd /var/lib/fapolicyd; "
-        "sed -Ei 's/^(uid|gid) =.*/\\1 = root/; s/^trust =.*/trust = file/; s/^watch_fs =.*/watch_fs = tmpfs/' *.conf; "
-        'echo "$RULES" > compiled.rules'
-    )
-    assert guest.start(prepare, RULES=FAPOLICYD_RULES.strip()).wait()[0] == 0
-    read = f"setpriv --reuid=nobody cat {LIBRARIES}/holdfast/__pycache__/__init__.*.pyc > /dev/null"
-    daemon = guest.start("exec fapolicyd --debug-deny")
-    try:
-        guest.eventually(lambda: "not permitted" in guest.start(read).wait()[1], "the denial of untrusted bytecode")
-        assert run_slow(guest, "/usr/lib/holdfast/bin/bytecode compile") == ""
-        guest.eventually(lambda: guest.start(read).wait()[0] == 0, "the trust in the bytecode")
-    finally:
-        guest.run(f"kill {daemon.pid}")
 
 
 def test_erasing_stops_the_services_and_returns_the_slots(guest):
     rpm(guest, "--force-debian --erase holdfast")
     installed.check_removed(guest)
-    guest.run("! test -e /etc/fapolicyd/trust.d/holdfast")
     assert "HOLDFAST_MODE=protect" in guest.run(f"cat {SETTINGS}.rpmsave")
     assert guest.run("find /run -maxdepth 1 -name 'holdfast*.credentials'") == ""

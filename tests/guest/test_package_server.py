@@ -39,7 +39,6 @@ def server(request, kernel, package, tmp_path_factory):
             assert guest.run("systemctl show --property Version --value").startswith(str(version))
             links = set_up_server(guest, kernel)
             debian.prepare(guest)
-            debian.provide_bytecode(guest, package)
             debian.install(guest, package)
             installed.start_protecting(guest)
             guest.eventually(lambda: guest.pciehp_ports().isdisjoint(PROTECTED_PORTS), "the unbinding of pciehp")

@@ -3,6 +3,7 @@
 Nothing is installed. The tests read the units and scripts, and redirect their paths to a temporary directory.
 """
 
+import ast
 import json
 import os
 import shlex
@@ -17,6 +18,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from holdfast.services.laboratory.stack import nats_server as _nats_server
+from holdfast.services.local.janitor import CleanupOnDeathProcess
 from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.runtime import BusAuthError, Settings, connect
 from tests.conftest import NatsServer, _free_port
@@ -126,7 +128,7 @@ async def test_packaged_web_ui_requires_its_password(tmp_path: Path, bus: str) -
 def read_script(name: str, keys: Path) -> str:
     text = (DEPLOY / "deb" / name).read_text().replace("/etc/holdfast/keys", str(keys))
     text = text.replace("/run/systemd/system", "/nowhere").replace("exec /usr/lib/holdfast/bin/python", "env; exit #")
-    text = text.replace("/usr/lib/holdfast/lib", str(keys.parent)).replace("/usr/lib/holdfast/bin/bytecode", "true")
+    text = text.replace("/usr/lib/holdfast/lib", str(keys.parent / "lib"))
     return text.replace("/usr/share/holdfast", str(DEPLOY / "deb")).replace("/etc/holdfast", str(keys.parent))
 
 
@@ -166,6 +168,32 @@ def test_upgrade_keeps_the_keys_of_a_remote_nats_server(tmp_path: Path, *, elsew
 def test_the_package_names_the_release_to_install_first(arguments, is_refused):
     result = subprocess.run((DEPLOY / "deb/preinst", *arguments.split()), capture_output=True, text=True, check=False)
     assert (result.returncode, "Install 0.10.0 first" in result.stderr) == (int(is_refused), is_refused)
+
+
+def test_an_upgrade_deletes_the_bytecode_that_the_previous_release_wrote_meanwhile(tmp_path):
+    (tmp_path / "lib/python3.11/site-packages/rich/__pycache__").mkdir(parents=True)
+    subprocess.run(("sh", "-c", read_script("postinst", tmp_path / "keys"), "postinst", "configure"), check=True)
+    assert not (tmp_path / "lib").exists()
+
+
+@pytest.mark.parametrize(("python", "is_refused"), [("bin/python3.11", True), ("python/bin/python3", False)])
+def test_an_upgrade_is_refused_while_a_janitor_needs_the_previous_python(monkeypatch, python, is_refused):
+    monkeypatch.setattr(sys, "executable", f"/usr/lib/holdfast/{python}")
+    janitor = CleanupOnDeathProcess("unused")
+    try:
+        command = (DEPLOY / "deb/preinst", "upgrade", "0.11.0")
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+    finally:
+        janitor.exit_without_cleanup()
+    assert (result.returncode, "--local" in result.stderr) == (int(is_refused), is_refused)
+
+
+def test_the_libvirt_hook_has_the_syntax_of_the_python_of_ubuntu_22_04():
+    hook = (DEPLOY / "integrations/libvirt/holdfast").read_text()
+    assert ast.parse(hook, feature_version=(3, 10)).body
+    # That option does not refuse every newer form, nor an annotation that uses a name too early.
+    started = ("/usr/bin/python3", "-I", "-c", hook, "guest", "stopped", "end", "-")
+    assert subprocess.check_output(started, stderr=subprocess.STDOUT) == b""
 
 
 @pytest.mark.parametrize("unit", ["holdfast@.service", "holdfast-monitor.service", "holdfast-page.service"])

@@ -7,7 +7,6 @@ from typing import Final
 
 import pytest
 
-from deploy.packages.wheels import PYTHONS
 from tests.systemd_versions import AFTER_SYSTEMD_239
 
 DEPLOY: Final = Path(__file__).parents[3] / "deploy"
@@ -70,23 +69,3 @@ def test_the_mode_selects_the_services(mode, optional):
 
     services = re.findall(r"holdfast@(\w+)", read(DEPLOY / "systemd/holdfast.target"))
     assert set(filter(is_needed, services)) == {"fabric", "kernel", "coordinator", *optional.split()}
-
-
-@pytest.mark.parametrize("file", ["packages/bin/python", "deb/control", "rpm/holdfast.spec"])
-def test_the_packages_accept_the_pythons_whose_wheels_they_contain(file):
-    assert set(re.findall(r"\b(?:python)?(3\.1\d)\b", read(DEPLOY / file))) == set(PYTHONS)
-
-
-@pytest.mark.parametrize(
-    ("present", "default", "selected"),
-    [(("3.11", "3.13"), "3.11", "3.11"), (("3.6", "3.11", "3.12"), "3.6", "3.12"), (("3.10",), "3.10", None)],
-)
-def test_the_default_python_is_used_if_it_is_supported(tmp_path, present, default, selected):
-    for version in present:
-        (tmp_path / f"python{version}").write_text(f"#!/bin/sh\necho {version} $1")
-        (tmp_path / f"python{version}").chmod(0o755)
-    (tmp_path / "python3").symlink_to(f"python{default}")
-    script = re.sub(r"/usr(/lib/holdfast)?/bin", str(tmp_path), (DEPLOY / "packages/bin/python").read_text())
-    result = subprocess.run(("sh", "-c", script, "python", "-P"), capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stdout) == ((0, f"{selected} -P\n") if selected else (127, ""))
-    assert selected or "Install one" in result.stderr

@@ -61,6 +61,8 @@ def pack_deb(root: Path, architecture: str, glibc: str, options: argparse.Namesp
         )
     )
     tree.set_modes(root)
+    for library in (root / interpreter.PREFIX).glob("lib/*.so.*"):
+        library.chmod(0o644)  # Debian's policy; that of RPM wants them executable
     package = Path(options.output, f"holdfast_{__version__}_{architecture}.deb")
     compression = ("-Znone",) if options.uncompressed else ("-Zxz", "-z1")
     _run("dpkg-deb", "--build", "--root-owner-group", *compression, root, package)

@@ -100,8 +100,7 @@ def set_modes(root: Path) -> None:
     """Make programs executable and everything readable, whatever the umask and the modes in the wheels."""
     for path in (root, *root.rglob("*")):
         if not path.is_symlink():
-            is_executable = path.is_dir() or (".so." not in path.name and _starts_with(path, (b"#!", _ELF_MAGIC)))
-            path.chmod(0o755 if is_executable else 0o644)
+            path.chmod(0o755 if path.is_dir() or _starts_with(path, (b"#!", _ELF_MAGIC)) else 0o644)
 
 
 def _move_programs_to_libexec(root: Path) -> None:

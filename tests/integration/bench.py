@@ -119,12 +119,12 @@ class Bench:
         await self.stack.stop()
 
     async def connect(self, user: str) -> Bus:
-        """Connect as `user`, which matters only if the stack has keys."""
+        """Connect as `user`, a service or a person."""
         if isinstance(self.stack, SimulatedStack):
             return MemoryBus(self.stack.server)
         environment = {
             **self.stack.credential_environment(user),
-            "HOLDFAST_NATS_URL": self.stack.url,
+            "HOLDFAST_NATS_URL": self.stack.service_url if user in self.stack.services else self.stack.url,
             "HOLDFAST_HOSTS": self.host,
             "HOLDFAST_INSTANCE": "test",
         }

@@ -26,6 +26,7 @@ class RawClient:
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
         self._server = (parts.hostname, parts.port)
+        self._user = parts.username or ""
         self._request_count = 0
         self._reader: asyncio.StreamReader
         self._writer: asyncio.StreamWriter
@@ -34,7 +35,8 @@ class RawClient:
         self._reader, self._writer = await asyncio.open_connection(*self._server)
         greeting = await self._read_line()
         assert greeting.startswith(b"INFO "), greeting
-        await self._send_line(b'CONNECT {"verbose":false,"headers":true,"no_responders":true}')
+        options = {"verbose": False, "headers": True, "no_responders": True, "user": self._user}
+        await self._send_line(b"CONNECT " + _to_bytes(options))
         await self._send_line(f"SUB {_INBOX}.* 1".encode())
         await self.flush()
         return self
@@ -123,10 +125,10 @@ class SimulatedRawClient(RawClient):
 
 
 def raw_client_for(bench: Bench) -> RawClient:
-    """Return a raw client for the bench that is not connected yet."""
+    """Return a raw client for the bench that is not connected yet. Without keys, it has the services' rights."""
     if isinstance(bench.stack, SimulatedStack):
         return SimulatedRawClient(bench.stack.server)
-    return RawClient(bench.stack.url)
+    return RawClient(bench.stack.service_url)
 
 
 def _to_bytes(payload: bytes | dict[str, Any]) -> bytes:

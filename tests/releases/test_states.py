@@ -74,5 +74,7 @@ async def test_history_is_readable(opened: Bench) -> None:
 async def test_old_stream_accepts_event_types_that_were_added_later(opened: Bench) -> None:
     kind = EventType.FINDING_MADE
     event = Event(what=kind, host=opened.host, port=OFF, service="test", seq=1, at=datetime.now(UTC))
-    opened.bus.publish_event(event)
+    bus = await opened.connect("aer")
+    bus.publish_event(event)
     assert await opened.wait_event(kind, OFF) == event
+    await bus.close()

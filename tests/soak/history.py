@@ -69,7 +69,7 @@ class HostWithHistory(SubprocessStack):
             samples.resets(_RESETS - early, start + timedelta(days=20)),
         )
         await self.processes["aer"].stop(_SETTLE_S)  # it would diagnose every error
-        await store(self.url, events)
+        await store(self.service_url, events)
         assert await self._count_events() >= size
         await self.restart(NATS_PROCESS_NAME)  # so that it has nothing in its caches, as with an old history
         await self.restart("aer")

@@ -82,7 +82,7 @@ async def store(url: str, events: Iterable[Event]) -> None:
     remaining, server = iter(events), urlsplit(url)
     reader, writer = await asyncio.open_connection(server.hostname, server.port)
     with closing(writer):
-        writer.write(b'CONNECT {"verbose":false}\r\nSUB stored 1\r\n')
+        writer.write(f'CONNECT {{"verbose":false,"user":"{server.username or ""}"}}\r\nSUB stored 1\r\n'.encode())
         while chunk := list(islice(remaining, _EVENTS_PER_WRITE)):
             runs = (list(run) for _, run in groupby(chunk[:-1], id))
             writer.write(

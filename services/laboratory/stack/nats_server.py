@@ -1,5 +1,6 @@
 """Find, configure and monitor the embedded NATS server of `holdfast up`, `demo` and the tests."""
 
+import json
 import os
 import shutil
 import socket
@@ -8,6 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.shared.base.errors import UsageError
+from holdfast.shared.protocol import subjects
+from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.permissions import SERVICES_ACCOUNT
 
 LISTEN_ADDRESS: Final = "127.0.0.1"
@@ -22,6 +25,15 @@ host: "{address}"
 jetstream {{ store_dir: "{directory}/jetstream", sync_interval: always, max_file_store: 1T }}
 """
 _TLS_TEMPLATE: Final = 'tls {{ cert_file: "{keys}/server.pem", key_file: "{keys}/server-key.pem" }}\n'
+# A client needs no key, but only the services may publish events. Their user's name is their secret.
+_SERVICE_USER_VARIABLE: Final = "HOLDFAST_NATS_SERVICE_USER"
+_KEYLESS_USERS_TEMPLATE: Final = """\
+no_auth_user: client
+authorization {{ users: [{{user: ${variable}}}, {{user: client, permissions: {{publish: {{deny: {events}}}}}}}] }}
+"""
+_NO_PASSWORDS_LOG_TEXT: Final = "Plaintext passwords detected"  # the server says so of users without any
+_DENIED_LOG_TEXT: Final = "Publish Violation"
+_DENIED_ADVICE: Final = "only the services publish events; to cause one, send an injection to pcie.HOST.inject"
 # With only one thread per core, heartbeats queue behind a client that floods requests. deploy/ sets the same.
 _THREAD_COUNT_ENV_DEFAULTS: Final = {"GOMAXPROCS": "16"}
 _USERS_FILE: Final = "users.conf"
@@ -37,10 +49,13 @@ def find_nats_binary() -> str:
     return binary
 
 
-def write_config_and_build_command(directory: Path, port: int | None, keys: Path | None = None) -> tuple[str, ...]:
+def write_config_and_build_command(
+    directory: Path, port: int | None, keys: Path | None = None, *, protects_events: bool = False
+) -> tuple[str, ...]:
     """Write the configuration into `directory` and return the command that starts the server.
 
-    With `keys`, a directory made by `keys init`, only its users may connect, over TLS.
+    With `keys`, a directory made by `keys init`, only its users may connect, over TLS. Without, `protects_events`
+    lets only the user of `server_environment` publish events.
     """
     binary = find_nats_binary()
     if port is not None:
@@ -53,6 +68,9 @@ def write_config_and_build_command(directory: Path, port: int | None, keys: Path
     text = _CONFIG_TEMPLATE.format(address=LISTEN_ADDRESS, directory=directory)
     if keys is not None:
         text += _TLS_TEMPLATE.format(keys=keys.absolute()) + (keys / _USERS_FILE).read_text()
+    elif protects_events:
+        events = json.dumps([subjects.event("*", "*", event_type) for event_type in EventType])
+        text += _KEYLESS_USERS_TEMPLATE.format(variable=_SERVICE_USER_VARIABLE, events=events)
     if not config.exists() or config.read_text(errors="replace") != text:  # a restart must work on a full disk
         try:
             config.write_text(text)
@@ -63,9 +81,16 @@ def write_config_and_build_command(directory: Path, port: int | None, keys: Path
     return binary, "--config", str(config), "--port", str(ANY_PORT if port is None else port)
 
 
-def server_environment() -> dict[str, str]:
+def server_environment(service_user: str = "") -> dict[str, str]:
     """Return the environment for nats-server. Variables that are already set win over the defaults."""
-    return _THREAD_COUNT_ENV_DEFAULTS | os.environ
+    return _THREAD_COUNT_ENV_DEFAULTS | os.environ | {_SERVICE_USER_VARIABLE: service_user}
+
+
+def explain_keyless_line(line: str) -> str | None:
+    """Return a log line of a server with `protects_events` as its user should read it; None if it is misleading."""
+    if _NO_PASSWORDS_LOG_TEXT in line:
+        return None
+    return f"{line}: {_DENIED_ADVICE}" if _DENIED_LOG_TEXT in line else line
 
 
 def _move_streams_to_current_account(store: Path, *, with_users: bool) -> None:

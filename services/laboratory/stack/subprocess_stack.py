@@ -6,6 +6,7 @@ No child outlives the parent, however the parent exits.
 import asyncio
 import contextlib
 import os
+import secrets
 import signal
 import sys
 from collections.abc import Iterable, Mapping
@@ -110,6 +111,7 @@ class SubprocessStack:
         self._state_lock_fd: int | None = None
         self._store_guard = StoreGuard(self.state_dir / "jetstream")
         self._store_watch: asyncio.Task[None] | None = None
+        self._service_user = ""  # of a server without keys that this stack has started
         self.url = ""
 
     async def __aenter__(self) -> Self:
@@ -141,15 +143,17 @@ class SubprocessStack:
 
     async def start_nats(self) -> None:
         """Start the NATS server. After a restart it listens on the same port."""
+        if self._keys is None:
+            self._service_user = self._service_user or f"services{secrets.token_hex()}"
         guard_arguments = self._store_guard.prepare_start()
         command = (
-            *nats_server.write_config_and_build_command(self.state_dir, self._port, self._keys),
+            *nats_server.write_config_and_build_command(self.state_dir, self._port, self._keys, protects_events=True),
             *guard_arguments,
         )
         server = await ChildProcess.start(
             NATS_PROCESS_NAME,
             command,
-            nats_server.server_environment(),
+            nats_server.server_environment(self._service_user),
             on_line=self._on_nats_line,
             is_ready=nats_server.is_ready_line,
         )
@@ -159,7 +163,8 @@ class SubprocessStack:
 
     def _on_nats_line(self, name: str, line: str) -> None:
         self._store_guard.on_line(line)
-        self._on_line(name, line)
+        if (shown := line if self._keys else nats_server.explain_keyless_line(line)) is not None:
+            self._on_line(name, shown)
 
     async def _watch_nats_store(self) -> None:
         """Restart a running NATS server whenever that makes its store writable."""
@@ -259,6 +264,11 @@ class SubprocessStack:
         }
 
     @property
+    def service_url(self) -> str:
+        """The URL with which a service connects. Without keys, only it allows publishing events."""
+        return self.url.replace("//", f"//{self._service_user}:@", 1) if self._service_user else self.url
+
+    @property
     def machine_socket(self) -> Path:
         """The socket on which the simulator serves its hardware."""
         return self._scratch.path / "machine.sock"
@@ -268,7 +278,7 @@ class SubprocessStack:
         return {
             **inherited,
             "PYTHONUNBUFFERED": "1",
-            "HOLDFAST_NATS_URL": self.url,
+            "HOLDFAST_NATS_URL": self.service_url,
             "HOLDFAST_HOSTS": self.host,
             **({"HOLDFAST_TOPOLOGY": str(self.topology.absolute())} if self.topology else {}),
             "HOLDFAST_LEDGER": str(self.state_dir / LEDGER_FILE_NAME),

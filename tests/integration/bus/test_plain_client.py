@@ -122,3 +122,20 @@ async def test_refusals_without_a_reply_subject_are_logged_but_do_not_flood_the_
             await asyncio.sleep(0.1)
     assert "there is no slot 119" in "".join(lines)
     assert "there is no slot 120" not in "".join(lines)
+
+
+async def test_a_published_event_is_not_stored_but_a_published_injection_acts(stack):
+    running, _ = stack
+    errors = []
+
+    async def on_error(error):
+        errors.append(error)
+
+    since = running.mark()
+    async with await connect(stack, error_cb=on_error) as client:
+        forged = {"what": "link.down", "host": "lab", "port": PORT, "service": "hotplug", "seq": 0, "cause": "forged"}
+        await client.publish("pcie.lab.0000-00-01-0.link.down", msgpack.packb(forged | {"at": "2026-01-01T00:00:00Z"}))
+        await client.publish(INJECT, json.dumps({"what": "dpc", "target": PORT}).encode())
+        await running.wait_event(EventType.RECOVERY_CLOSED, PORT, since=since)
+    assert [str(error).count("permissions violation") for error in errors] == [1]
+    assert "forged" not in {event.cause for event in running.events()}

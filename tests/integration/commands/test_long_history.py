@@ -52,9 +52,9 @@ async def run_counted(stack, command):
 @pytest.mark.parametrize("resets_before", [0, 30, 60], ids=["start", "middle", "end"])
 async def test_no_command_reads_an_old_flood(stack, resets_before):
     samples = await record_samples(stack)
-    await store(stack.url, samples.resets(resets_before, days_ago(30)))
-    await store(stack.url, samples.flood(FLOOD, days_ago(25)))
-    await store(stack.url, samples.resets(60 - resets_before, days_ago(20)))
+    await store(stack.service_url, samples.resets(resets_before, days_ago(30)))
+    await store(stack.service_url, samples.flood(FLOOD, days_ago(25)))
+    await store(stack.service_url, samples.resets(60 - resets_before, days_ago(20)))
     limits = dict.fromkeys(("status", "check", "doctor", "hosts", "audit"), 300) | {
         "logs": 1500,
         f"timeline {RESET_CARD}": 1500,
@@ -69,12 +69,14 @@ async def test_no_command_reads_an_old_flood(stack, resets_before):
 
 async def test_history_shows_the_operations_before_a_flood_and_that_it_was_cut(stack):
     samples = await record_samples(stack)
-    await store(stack.url, samples.flood(4 * MAX_FLOOD_EVENTS, wall_clock()))  # a late event of the reset may divide it
+    await store(
+        stack.service_url, samples.flood(4 * MAX_FLOOD_EVENTS, wall_clock())
+    )  # a late event of the reset may divide it
     note = f"only the last {MAX_FLOOD_EVENTS} events of a flood"
     limited, complete = [(await run_counted(stack, command))[0] for command in ("history --limit 5", "history")]
     assert (note in limited, RESET_CARD in limited, NOISY_CARD in limited) == (True, True, True), limited
     assert note not in complete
-    await store(stack.url, samples.resets(3, days_ago(-1)))
+    await store(stack.service_url, samples.resets(3, days_ago(-1)))
     assert note not in (await run_counted(stack, "history --limit 2"))[0], "the flood is in none of these rows"
 
 
@@ -93,7 +95,7 @@ async def test_flood_between_the_outages_of_a_card_does_not_hide_them(stack, age
             assert (await stack.run_command("inject", "error", DRIVE, "--name", "MalfTLP")).exit_code == 0
             await wait_for_recoveries(session, recoveries)
             if recoveries == 3:
-                await store(stack.url, [replace(samples.error, at=days_ago(age_days))] * 2 * FLOOD)
+                await store(stack.service_url, [replace(samples.error, at=days_ago(age_days))] * 2 * FLOOD)
     problems = json.loads((await stack.run_command("status", "--json")).output)["problems"]
     assert any("has recovered from 3 " in problem["reason"] for problem in problems), problems
 
@@ -104,8 +106,8 @@ async def test_search_across_a_flood_takes_the_same_requests_whatever_its_size(s
     started = next(event for event in samples.reset if event.what is EventType.RECOVERY_STARTED)
     async with open_session(stack) as session, await nats.connect(stack.url) as tap:
         for size in (FLOOD // 10, FLOOD):
-            await store(stack.url, [*samples.resets(30, days_ago(30)), *samples.flood(size, days_ago(25))])
-            await store(stack.url, [replace(started, at=days_ago(20))])
+            await store(stack.service_url, [*samples.resets(30, days_ago(30)), *samples.flood(size, days_ago(25))])
+            await store(stack.service_url, [replace(started, at=days_ago(20))])
             requests = await tap.subscribe(f"$JS.API.DIRECT.GET.{subjects.EVENT_STREAM_NAME}")
             await round_trip(tap)
             events = session.read_events_newest_first(kinds)

@@ -13,8 +13,9 @@ import msgspec
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import RootErrorStatus
-from holdfast.shared.protocol.events import Event, SlotDeferred
+from holdfast.shared.protocol.events import ErrorIgnored, Event, SlotDeferred
 from holdfast.shared.protocol.fabric import Operation
+from holdfast.shared.runtime import use_trace
 from holdfast.shared.runtime.ports import (
     FabricClient,
     PortActor,
@@ -26,7 +27,7 @@ from holdfast.shared.runtime.ports import (
 
 from .correctable import CorrectableErrorTracker
 from .policy import decide_root_status_clear, decide_uncorrectable, handle_recovery_reply, make_recovery_request
-from .reports import PortEvent, firmware_owned_event, format_kernel_log_lines
+from .reports import PortEvent, firmware_owned_event, format_kernel_log_lines, is_uncorrectable
 from .scan import ErrorScan, RootErrorLatch, decode_root_errors, decode_scan, root_error_reads, scan_reads
 from .sources import ErrorGroup
 from .state import AerState
@@ -43,7 +44,7 @@ class RootPortActor(PortActor):
         self._state = AerState()
         self._correctable_errors = CorrectableErrorTracker()
         self._last_firmware_status = RootErrorStatus(0)
-        self._last_trace_id: str | None = None  # of the error whose status is cleared next
+        self._trace_ids: dict[Address, str] = {}  # of the uncorrectable errors whose status is not cleared yet, by port
 
     def on_event(self, event: Event, wake_reason: WakeReason) -> None:
         """Schedule a reconcile, unless hotplug deferred a slot change for a reason other than a fatal error."""
@@ -86,6 +87,8 @@ class RootPortActor(PortActor):
         self._publish_events(decision.events)
         if decision.status_clear_writes:
             await self._fabric.clear_error_status(decision.status_clear_writes, trace_id=self._last_trace_id)
+        if resolved and not decision.state.stale_bits:
+            self._trace_ids.clear()
         self._state = decision.state
         if not resolved:
             self.schedule_retry()
@@ -112,9 +115,9 @@ class RootPortActor(PortActor):
 
     async def _request_recovery(self, scan: ErrorScan, group: ErrorGroup) -> bool:
         """Request a recovery. Return False if the request must be repeated."""
-        reply = await request_recovery(
-            self.context, make_recovery_request(group, scan), format_kernel_log_lines(group, scan)
-        )
+        request = make_recovery_request(group, scan)
+        text = format_kernel_log_lines(group, scan)
+        reply = await request_recovery(self.context, request, self._trace_ids.get(group.port), text)
         if reply is None:
             return False
         decision = handle_recovery_reply(self._state, scan, group, reply)
@@ -131,7 +134,7 @@ class RootPortActor(PortActor):
         if not writes:
             return
         try:
-            await self._fabric.clear_error_status(writes, stale=True)
+            await self._fabric.clear_error_status(writes, stale=True, trace_id=self._last_trace_id)
         except RefusedError as refused:
             self.context.log.info("stale status not cleared", port=str(self.port), why=str(refused))
 
@@ -161,6 +164,17 @@ class RootPortActor(PortActor):
         return decode_root_errors(await self._fabric.read(root_error_reads(root)))
 
     def _publish_events(self, reports: Iterable[PortEvent]) -> None:
+        traces = self.context.traces
         for report in reports:
-            event = self.context.events.publish(report.event, report.port, lease=report.lease, cause=report.cause)
-            self._last_trace_id = event.trace_id
+            data = report.event
+            trace_id = None
+            if is_uncorrectable(data):
+                trace_id = self._trace_ids[report.port] = traces.of_port(report.port).of_error
+            if isinstance(data, ErrorIgnored) and trace_id and traces.of_lease(report.lease) not in {None, trace_id}:
+                data = msgspec.structs.replace(data, handled=(trace_id,))
+            with use_trace(trace_id):
+                self.context.events.publish(data, report.port, lease=report.lease, cause=report.cause)
+
+    @property
+    def _last_trace_id(self) -> str | None:
+        return next(reversed(self._trace_ids.values()), None)

@@ -9,7 +9,9 @@ from holdfast.shared.pcie import Address, error_wording
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.events import (
     ErrorData,
+    ErrorFatal,
     ErrorIgnored,
+    ErrorNonfatal,
     EventData,
     IgnoreReason,
     make_error_event,
@@ -31,6 +33,13 @@ class PortEvent(msgspec.Struct, frozen=True):
     event: EventData
     cause: Cause | None = None
     lease: str | None = None
+
+
+def is_uncorrectable(event: EventData) -> bool:
+    """Return whether an event reports a new uncorrectable error, also one that is ignored."""
+    if isinstance(event, ErrorIgnored):
+        return event.severity is not Severity.CORRECTABLE and event.reason is not IgnoreReason.STALE
+    return isinstance(event, ErrorFatal | ErrorNonfatal)
 
 
 def error_events(group: ErrorGroup, scan: ErrorScan) -> Iterator[PortEvent]:

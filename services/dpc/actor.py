@@ -1,8 +1,9 @@
 """Per-port DPC actor: reads the registers, publishes events and requests recovery. It never writes."""
 
 from holdfast.shared.pcie import Address, Function
-from holdfast.shared.protocol.events import Event, EventType
+from holdfast.shared.protocol.events import ContainmentEntered, Event, EventType
 from holdfast.shared.protocol.fabric import LeaseList
+from holdfast.shared.runtime import use_trace
 from holdfast.shared.runtime.ports import PortActor, PortActorSupervisor, WakeReason, request_recovery
 
 from .containment import (
@@ -28,6 +29,7 @@ class ContainmentActor(PortActor):
     def __init__(self, port: Address, supervisor: PortActorSupervisor) -> None:
         super().__init__(f"dpc {port}", port, supervisor)
         self._episode = ContainmentHandlingState()
+        self._trace_id: str | None = None  # of the episode's containment
 
     def on_event(self, event: Event, wake_reason: WakeReason) -> None:
         """Schedule a reconcile, unless hotplug only reports that it deferred to a containment we already know."""
@@ -48,7 +50,9 @@ class ContainmentActor(PortActor):
         self._apply_decision(decision)
         if decision.request is None:
             return
-        reply = await request_recovery(self.context, decision.request, format_kernel_log_lines(containment))
+        reply = await request_recovery(
+            self.context, decision.request, self._trace_id, format_kernel_log_lines(containment)
+        )
         if reply is None:
             self.schedule_retry()
         else:
@@ -76,5 +80,10 @@ class ContainmentActor(PortActor):
 
     def _apply_decision(self, decision: ContainmentDecision) -> None:
         self._episode = decision.episode
-        for event in decision.events:
-            self.context.events.publish(event, self.port, cause=recovery_cause(self.supervisor.topology))
+        if any(isinstance(event, ContainmentEntered) for event in decision.events):
+            self._trace_id = self.context.traces.of_port(self.port).of_error
+        elif not decision.episode.is_event_published:
+            self._trace_id = None
+        with use_trace(self._trace_id):
+            for event in decision.events:
+                self.context.events.publish(event, self.port, cause=recovery_cause(self.supervisor.topology))

@@ -25,11 +25,13 @@ from .ledger.discovery import EnumerationResult, classify_by_response
 from .ledger.effects import (
     AllocateFencingToken,
     AnswerEdr,
+    EndFaults,
     EnumerateFunctions,
     GetMonotonicTime,
     GetWallTime,
     InjectAerError,
     KeepDiskClaims,
+    ListInjectedFaults,
     ListKernelFunctions,
     PersistEntry,
     QueryAerInjector,
@@ -142,9 +144,9 @@ class EffectExecutor:
                 return self.state.last_token + 1
             case GetMonotonicTime() | GetWallTime():
                 return wall_clock() if isinstance(effect, GetWallTime) else asyncio.get_running_loop().time()
-        return await self._execute_gate_effect(effect)
+        return await self._execute_bookkeeping_effect(effect)
 
-    async def _execute_gate_effect(self, effect: Effect[Any]) -> Any:
+    async def _execute_bookkeeping_effect(self, effect: Effect[Any]) -> Any:
         match effect:
             case QueryDeviceUses():
                 return self.use_checks.take_result_or_start(effect.functions, effect.claim_for)
@@ -155,6 +157,10 @@ class EffectExecutor:
             case QueryOtherEscalation():
                 now = asyncio.get_running_loop().time()
                 return self.escalations.find_conflict(effect.port, effect.escalation, self.state.topology, now)
+            case ListInjectedFaults():
+                return self.traces.list_injected(effect.port)
+            case EndFaults():
+                return self.traces.end_faults(effect.port, effect.faults, effect.lease)
         return await self._execute_hardware_effect(effect)
 
     async def _execute_hardware_effect(self, effect: Effect[Any]) -> Any:

@@ -1,11 +1,11 @@
-"""Keep a trace id ready for the next fault of each port, so that all services which notice that fault agree on it.
+"""Keep the trace ids of the faults that are latched at each port, so that all services which notice one agree on it.
 
-These ids are not stored. A lease stores its own, so a restart of the fabric affects only a fault that has none yet.
+A fault that was injected into the simulator brings its id along. For any other, each port has an id ready. These ids
+are not stored. A lease stores its own, so a restart of the fabric affects only a fault that has none yet.
+`leases.faults` decides which faults have ended.
 """
 
-import asyncio
-from collections.abc import Callable, Iterable
-from math import inf
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from holdfast.shared.pcie import Address
@@ -13,11 +13,11 @@ from holdfast.shared.protocol.fabric import Lease, Open, PortTrace, Priority
 from holdfast.shared.runtime import get_trace_book, log_merge, make_trace_id
 from holdfast.shared.runtime.service import ServiceContext
 
-from .hardware.interface import FaultInjected
-from .ledger.entries import LeaseGranted, LeaseRetired, LedgerEntry
+from .hardware.interface import FaultInjected, FaultKind
+from .ledger.entries import LeaseGranted, LedgerEntry
 from .ledger.state import FabricState
 
-_UNNOTICED_AFTER_S: Final = 10.0  # an injection that has led to no lease by then does not absorb the next one
+_MAX_INJECTED: Final = 256  # at one port, while the services that would handle them are down
 
 
 class PortTraces:
@@ -27,7 +27,7 @@ class PortTraces:
         self._host = context.host
         self._get_state = get_state
         self._of_next_fault: dict[Address, str] = {}
-        self._injected_at: dict[Address, float] = {}
+        self._injected: dict[Address, list[FaultInjected]] = {}  # by port, oldest first
         self._book = get_trace_book(context.bus, context.host)
         self._book.get_topology = lambda: get_state().topology
         for ended in reversed(get_state().ended_leases):
@@ -51,12 +51,19 @@ class PortTraces:
         return {address: self._describe(address, leases) for address in ports}
 
     def _describe(self, port: Address, leases: dict[Address, Lease]) -> PortTrace:
-        lease = self._find_covering(port, leases)
+        path = self._get_state().topology.path_to_root(port) if leases or self._injected else ()
+        lease = next((leases[above] for above in reversed(path) if above in leases), None)
+        nearest_first = [fault for above in path for fault in reversed(self._injected.get(above, ()))]
+        errors = (fault for fault in nearest_first if fault.kind is FaultKind.ERROR)
+        changes = (fault for fault in nearest_first if fault.kind is not FaultKind.BUTTON)
+        presses = (fault for fault in nearest_first if fault.kind is FaultKind.BUTTON and fault.function == port)
         return PortTrace(
             of_next_fault=self._get_next(port),
-            is_injected=self._is_injected(port),
             of_lease=lease.trace_id if lease else None,
             is_recovering=lease is not None and lease.is_recovery,
+            of_injected_error=next((fault.trace_id for fault in errors), None),
+            of_injected_change=next((fault.trace_id for fault in changes), None),
+            of_injected_button=next((fault.trace_id for fault in presses), None),
         )
 
     def choose_for_lease(self, request: Open) -> str:
@@ -71,50 +78,54 @@ class PortTraces:
         return self._get_next(port)
 
     def on_injection(self, injection: FaultInjected) -> None:
-        """Give the next fault of a port the id of its injection, unless it is part of something that has begun."""
-        state = self._get_state()
-        if state.topology.find(injection.function) is None:
+        """Keep the id of a fault that the simulator has latched."""
+        topology = self._get_state().topology
+        if topology.find(injection.function) is None:
             return
-        port = state.topology.lease_address(injection.function)
-        lease = self._find_covering(port, {item.lease.port: item.lease for item in state.leases})
-        if lease is not None and (lease.is_recovery or not injection.is_error):
-            log_merge(self._host, port, injection.trace_id, lease.trace_id)
-        elif earlier := next(filter(self._is_injected, reversed(state.topology.path_to_root(port))), None):
-            log_merge(self._host, port, injection.trace_id, self._of_next_fault[earlier])
-        else:
-            self._of_next_fault[port] = injection.trace_id
-            self._injected_at[port] = asyncio.get_running_loop().time()
+        port = topology.get(topology.lease_address(injection.function))
+        if injection.kind is FaultKind.ERROR or port.hotplug_capable:
+            fault = FaultInjected(port.address, injection.trace_id, injection.kind)
+            others = [other for other in self._injected.get(port.address, ()) if other != fault]
+            self._injected[port.address] = [*others, fault][-_MAX_INJECTED:]
+
+    def list_injected(self, port: Address) -> tuple[FaultInjected, ...]:
+        """Return the injected faults at and below a port that have not ended, also those of a switch that is gone."""
+        bridge = self._get_state().topology.find(port)
+        below = (item for item in self._injected if item == port or (bridge is not None and bridge.routes_to(item)))
+        return tuple(fault for item in below for fault in self._injected[item])
+
+    def end_faults(self, port: Address, ended: Collection[FaultInjected], lease: Lease | None) -> str:
+        """Drop the ids of the faults that a lease or aer has dealt with. Return that of the port's next fault."""
+        self._drop(ended)
+        is_whole_subtree = lease is not None and lease.priority is not Priority.SLOT_OPERATION
+        used = {fault.trace_id for fault in ended} | {lease.trace_id if lease else None}
+        topology = self._get_state().topology
+        below = {item.address for item in topology.descendants(port)} | {port}
+        for address in (*below, *topology.path_to_root(port)):
+            if (is_whole_subtree and address in below) or self._of_next_fault.get(address) in used:
+                self._of_next_fault.pop(address, None)
+        for fault in ended:
+            log_merge(self._host, fault.function, fault.trace_id, lease.trace_id if lease else None)
+        return self._get_next(port)
 
     def follow_entries(self, entries: Iterable[LedgerEntry]) -> None:
-        """Note the leases that begin and end. Call this before the entries are applied."""
-        for entry in entries:
-            if isinstance(entry, LeaseGranted):
-                self._book.note_lease(entry.lease.id, entry.lease.trace_id)
-                for lease_id in entry.preempted:
-                    log_merge(self._host, entry.lease.port, self._book.of_lease(lease_id), entry.lease.trace_id)
-            elif isinstance(entry, LeaseRetired) and (ended := self._get_state().lease_by_id(entry.id)):
-                self._renew_ids(ended.lease)
+        """Note the leases that begin. Call this before the entries are applied."""
+        for entry in (entry for entry in entries if isinstance(entry, LeaseGranted)):
+            lease = entry.lease
+            self._book.note_lease(lease.id, lease.trace_id)
+            for lease_id in entry.preempted:
+                log_merge(self._host, lease.port, self._book.of_lease(lease_id), lease.trace_id)
+            if lease.is_recovery and self._get_state().lease_by_id(lease.id) is None:  # it keeps the id from now on
+                errors = (fault for fault in self.list_injected(lease.port) if fault.kind is FaultKind.ERROR)
+                self._drop([fault for fault in errors if fault.trace_id == lease.trace_id])
 
-    def _renew_ids(self, ended: Lease) -> None:
-        """Drop the ids of the faults that a lease has dealt with. A slot operation deals only with its own."""
-        topology = self._get_state().topology
-        above = (port for port in topology.path_to_root(ended.port) if self._of_next_fault.get(port) == ended.trace_id)
-        for port in (ended.port, *(item.address for item in topology.descendants(ended.port)), *above):
-            has_masked = ended.priority is not Priority.SLOT_OPERATION and not self._is_injected(port)
-            if has_masked or ended.is_recovery or self._of_next_fault.get(port) == ended.trace_id:
-                if self._is_injected(port):
-                    log_merge(self._host, port, self._of_next_fault[port], ended.trace_id)
-                self._of_next_fault.pop(port, None)
-                self._injected_at.pop(port, None)
-
-    def _find_covering(self, port: Address, leases: dict[Address, Lease]) -> Lease | None:
-        path = self._get_state().topology.path_to_root(port) if leases else ()
-        return next((leases[above] for above in reversed(path) if above in leases), None)
+    def _drop(self, ended: Collection[FaultInjected]) -> None:
+        for port in {fault.function for fault in ended} & self._injected.keys():
+            self._injected[port] = [fault for fault in self._injected[port] if fault not in ended]
+            if not self._injected[port]:
+                del self._injected[port]
 
     def _get_next(self, port: Address) -> str:
         if port not in self._of_next_fault:
             self._of_next_fault[port] = make_trace_id()
         return self._of_next_fault[port]
-
-    def _is_injected(self, port: Address) -> bool:
-        return asyncio.get_running_loop().time() - self._injected_at.get(port, -inf) < _UNNOTICED_AFTER_S

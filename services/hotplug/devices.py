@@ -19,8 +19,10 @@ from holdfast.shared.protocol.records import Device, RecoveryState
 from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.recovery import IdentityCheckResult
+from holdfast.shared.runtime import current_trace_id, use_trace
 from holdfast.shared.runtime.ports import FencedError, PortActor, RefusedError, WakeReason
 
+from .decisions.causes import FollowedCause, follow_cause
 from .decisions.lease_results import was_kept
 from .decisions.managed import list_closed_leases, managed_devices, path_to_root
 from .decisions.observation import CardMemory, PortObservation
@@ -43,6 +45,7 @@ class DeviceTrackingActor(PortActor):
         super().__init__(f"hotplug {port}", port, host.actors)
         self.host = host
         self._card_memory = CardMemory()
+        self._cause = FollowedCause()
         self._unbound_functions: set[Address] = set()  # outside any lease, so their next bind starts a new generation
         self._followed_leases: set[str] = set()  # closed leases whose changes of a layout, if any, were followed
         # For records without `reported_lease`. An older lease may have been reported, or have had another card.
@@ -72,6 +75,11 @@ class DeviceTrackingActor(PortActor):
 
     def recheck_lease(self) -> None:
         """Check whether the current slot operation, if any, still holds its lease."""
+
+    def act_for(self, trace_id: str | None) -> None:
+        """Give this id to all that the actor does from now on, until it sees another cause. None: the work is done."""
+        self._cause = self._cause._replace(trace_id=trace_id)
+        current_trace_id.set(trace_id)
 
     # --- Reading the port ---
 
@@ -103,6 +111,8 @@ class DeviceTrackingActor(PortActor):
                 self._card_memory,
             )
             observation = await run_with_effects(logic, self._read_port_state)
+            self._cause = follow_cause(self._cause, observation)
+            self.act_for(self._cause.trace_id)
             for device in observation.devices:
                 if device.function not in self._last_leases_at_first_read:
                     self._note_first_read(device, observation.lease_list)
@@ -318,7 +328,10 @@ class DeviceTrackingActor(PortActor):
                     why = "no recovery is in progress"
                 else:
                     continue  # a device that the recovery could not restore stays frozen
-            await self._set_channel(device, channel, holder, why)
+            # The lease of a nested slot also freezes its port, which belongs to the actor above.
+            nested = lease or next(iter(observation.closed_leases(device.function)), None)
+            with use_trace(nested.trace_id if nested and device.identity.is_bridge else self._cause.trace_id):
+                await self._set_channel(device, channel, holder, why)
         return unfinished
 
     async def _follow_drivers(self, observation: PortObservation) -> None:
@@ -362,6 +375,8 @@ class NonHotplugPortActor(DeviceTrackingActor):
         unfinished = await self.update_channels(observation)
         if unfinished or any(observation.covering_lease(device.function) for device in observation.devices):
             self.schedule_reconcile(DEFERRED_RECONCILE_INTERVAL_S)
+        else:
+            self.act_for(None)
 
 
 def _list_removed_devices(observation: PortObservation) -> list[tuple[Device, str]]:

@@ -20,7 +20,7 @@ from holdfast.shared.protocol.events import SlotNotReady
 from holdfast.shared.protocol.fabric import Intent, Lease, LeaseList, Open, Operation, Precondition, Priority, Scope
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import Cause, ChannelState
-from holdfast.shared.runtime import BusError, cancel_and_wait, run_until_stopped
+from holdfast.shared.runtime import BusError, cancel_and_wait, current_trace_id, run_until_stopped
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle, RefusedError, keep_alive
 
 from .decisions.configure import CardNotReadyError, ReadTopology, bring_up_card
@@ -103,7 +103,7 @@ async def open_slot_lease(
             heartbeat_timeout_s=settings.allowed_s,
             overrides=overrides,
             intent=intent,
-            trace_id=host.context.traces.begin_or_continue(port),
+            trace_id=current_trace_id.get(),
         )
     )
     if isinstance(opened, Refused):
@@ -197,6 +197,7 @@ class SlotOperations:
                     modify_op(function, reg.COMMAND, mask=int(_COMMAND_BITS_TO_CLEAR | off), value=int(off))
                 )
             await self._host.registry.mark_removed(device.function, lease=lease.id, why=why)
+        await self._unbind_unregistered(lease)
         await self._host.registry.dismiss(self._port)
         await self._power_down(lease)
 
@@ -238,6 +239,15 @@ class SlotOperations:
         if self._host.topology.has_kernel:
             return
         await lease.await_while_held(self._host.unbind_driver(device.function, lease.id, channel, lease.token))
+
+    async def _unbind_unregistered(self, lease: SlotOperationLease) -> None:
+        """Unbind the functions whose records NATS has lost (saved run `power-off-outlasts-the-registry`)."""
+        if self._host.topology.has_kernel:
+            return
+        for function in self._host.topology.descendants(self._slot.port):
+            if not function.kind.is_bridge and function.address not in self._host.known_devices.devices:
+                unbind = self._host.unbind_driver(function.address, lease.id, ChannelState.PERM_FAILURE, lease.token)
+                await lease.await_while_held(unbind)
 
     async def _power_down(self, lease: SlotOperationLease, attention: reg.Indicator | None = None) -> None:
         await lease.run_effects(power_down_slot(self._port, attention))

@@ -13,7 +13,6 @@ from holdfast.services.kernel.link_monitor import LinkMonitor
 from holdfast.services.kernel.linux_host import LinuxHost
 from holdfast.services.kernel.rebinds import PendingRebinds
 from holdfast.services.kernel.router import KernelEventRouter
-from holdfast.services.kernel.traces import follow_traces
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.runtime import (
     EXIT_USAGE,
@@ -55,7 +54,7 @@ async def serve_kernel(context: ServiceContext, kernel: HostKernel, rebinds: Pen
         router.run(),
         links.run(),
         findings.run(),
-        follow_traces(context),
+        router.traces.follow(),
         rebinds.run(FabricReader(context.bus, context.host), router.record_call),
     ]
     # None may outlive this call: the next one follows the same kernel, and a trace pipe has only one reader.

@@ -17,6 +17,8 @@ from holdfast.shared.runtime import BusError, cancel_and_wait, random_id, start_
 from holdfast.shared.runtime.ports import FabricClient, FencedError, LeaseHandle, RefusedError, keep_alive
 from holdfast.shared.runtime.service import ServiceContext
 
+from .traces import KernelTraces
+
 KERNEL_HOLDER_NAME: Final = "kernel"
 LEASE_ID_SUFFIX_BYTES: Final = 4
 _RETRY_DELAY_S: Final = 0.1
@@ -29,6 +31,7 @@ class KernelActivityLeases:
         self.next_close = asyncio.Event()  # set, and replaced, when this process has stopped holding a lease
         self._context = context
         self.fabric: Final = FabricClient(context.bus, context.host, Role.KERNEL, KERNEL_HOLDER_NAME)
+        self.traces: Final = KernelTraces(context)
         self._slot_operations: dict[Address, tuple[str, asyncio.Future[None]]] = {}  # (lease id, finished)
         self._tasks: set[asyncio.Task[None]] = set()
         self._own_lease_ids: set[str] = set()
@@ -91,7 +94,7 @@ class KernelActivityLeases:
     def assign_trace(self, lease_id: str, port: Address, priority: Priority) -> str:
         """Return the trace of a lease. Its events may be published before it is opened."""
         traces = self._context.traces
-        begin = traces.begin_error if priority is Priority.RECOVERY else traces.begin_or_continue
+        begin = self.traces.begin_error if priority is Priority.RECOVERY else self.traces.begin_slot_operation
         trace_id = traces.of_lease(lease_id) or begin(port)
         traces.note_lease(lease_id, trace_id)
         return trace_id

@@ -59,6 +59,7 @@ class KernelEventRouter:
         self, context: ServiceContext, kernel: HostKernel, links: LinkMonitor, on_log_line: Callable[[str], object]
     ) -> None:
         self._leases = KernelActivityLeases(context)
+        self.traces: Final = self._leases.traces
         self._recoveries = recoveries = RecoveryStore(kernel)
         self.actor: Final = KernelEventActor(context, kernel, self._leases, recoveries)
         self.slot_switch: Final = SlotSwitch(self.actor, self._leases)

@@ -9,7 +9,7 @@ import structlog
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.pcie.errors import Severity
+from holdfast.shared.pcie.errors import RESET_INDUCED_UNCORRECTABLE, Severity
 from holdfast.shared.protocol.requests import Inject, Injection
 from holdfast.shared.text.spelling import unknown_name_message
 
@@ -19,6 +19,7 @@ from .functions.containment import RpPioError
 from .functions.errors import DetectedError, detect_and_report_error, latch_error_status, trigger_dpc
 from .functions.function import SimulatedFunction
 from .functions.hang import Cure, Hang, HangSymptom, list_possible_cures
+from .functions.link import LinkState
 from .functions.port import CardFunctionSpecs, SimulatedPort
 from .functions.slot import SimulatedSlot
 from .injection_notes import describe_cancellation, explain_missing_effect
@@ -37,6 +38,10 @@ _SLOT_INJECTIONS: Final = frozenset({Injection.BUTTON, Injection.POWER_FAULT, In
 _DPC_INJECTIONS: Final = frozenset({Injection.DPC, Injection.EDR})
 _LINK_INJECTIONS: Final = frozenset({Injection.LINK_FLAP, Injection.LINK_DOWN, Injection.LINK_UP})
 _HOTPLUG_INJECTIONS: Final = _SLOT_INJECTIONS | _LINK_INJECTIONS | {Injection.REMOVE, Injection.INSERT, Injection.SWAP}
+_NO_LINK_NOTE: Final = (
+    "{} has no link, so it logs the error but sends nothing; to have the report arrive after the link-down, inject "
+    "interrupt_delay for aer, then the error, then link_down: `holdfast inject --file link-down-before-aer.toml`"
+)
 _MAX_FUNCTION_NUMBER: Final = 0xFF  # §6.13: with ARI; without it only 0 to 7 are reachable
 _INJECTIONS_UNLIMITED_AT_COUNT_ZERO: Final = frozenset({Injection.UNSTABLE_LINK})
 
@@ -58,9 +63,10 @@ class FaultInjector:
     """Applies `Inject` requests to a board. `topology_addresses` are the functions in the topology file."""
 
     def __init__(self, board: SimulatedBoard, topology_addresses: frozenset[Address]) -> None:
-        self.on_fault: Callable[[Address, str, bool], object] = lambda *_: None  # as `FaultInjected` of the fabric
+        self.on_fault: Callable[[Address, str, str], object] = lambda *_: None  # as `FaultInjected` of the fabric
         self._board = board
         self._topology_addresses = topology_addresses
+        self._trace_id = ""  # of the injection that is being applied
         self._actions: dict[Injection, Callable[[SimulatedFunction, Inject], str | None]] = {
             Injection.REMOVE: lambda target, _: _get_port(target).remove_card(),
             Injection.INSERT: self._insert_card,
@@ -114,8 +120,9 @@ class FaultInjector:
         return self._apply_and_settle(request, target, trace_id)
 
     def _apply_and_settle(self, request: Inject, target: SimulatedFunction | None, trace_id: str) -> InjectionEffect:
+        self._trace_id = trace_id
         contained_before, messages_before = _list_error_signs(target)
-        note = self._apply_injection(request, target)
+        missing_effect, cancellation = self._apply_injection(request, target)
         # Errors reported to an event collector raise an interrupt there, in another tree.
         self._board.settle_and_raise_interrupts(
             None if target is None or target.event_collector is not None else target.topmost_function
@@ -123,9 +130,14 @@ class FaultInjector:
         contained, messages = _list_error_signs(target)
         contained -= contained_before
         needs_recovery = bool(contained) or messages > messages_before or request.what is Injection.EDR
-        if trace_id and (needs_recovery or (request.what in _HOTPLUG_INJECTIONS and not note)):
-            self.on_fault(min(contained, default=request.target), trace_id, needs_recovery)
-        return InjectionEffect(note, needs_recovery)
+        has_fatal_status = self._board.firmware is None and _leaves_fatal_status(request, target)
+        needs_recovery |= has_fatal_status and target is not None and not _is_cut_off(target)
+        if trace_id and (needs_recovery or has_fatal_status):
+            self.on_fault(min(contained, default=request.target), trace_id, "error")
+        is_change = request.what is Injection.BUTTON or (request.what in _HOTPLUG_INJECTIONS and not missing_effect)
+        if trace_id and target is not None and is_change:
+            self.on_fault(target.address, trace_id, "button" if request.what is Injection.BUTTON else "change")
+        return InjectionEffect("; ".join(filter(None, (missing_effect, cancellation))), needs_recovery)
 
     def _apply_delayed(self, request: Inject, trace_id: str) -> None:
         """Apply a scheduled injection, unless the hardware has changed so that it is no longer valid."""
@@ -159,17 +171,17 @@ class FaultInjector:
             return f"{request.target} has no driver that could give up; use the reason all_ones or link_down"
         return ""
 
-    def _apply_injection(self, request: Inject, target: SimulatedFunction | None) -> str:
+    def _apply_injection(self, request: Inject, target: SimulatedFunction | None) -> tuple[str, str]:
+        """Return why it has no effect, and which earlier injection it cancels; each is empty otherwise."""
         if obstacle := self._find_obstacle(request, target):
             raise InvalidHardwareError(obstacle)
         if request.what is Injection.DRIVER:  # a driver is software, and stays when the card is removed
             self._replace_driver(request)
-            return ""
+            return "", ""
         assert target is not None
         missing_effect = explain_missing_effect(request, target)
         cancellation = describe_cancellation(request, target, self._board.interrupts)
-        missing_effect = self._actions[request.what](target, request) or missing_effect
-        return "; ".join(filter(None, (missing_effect, cancellation)))
+        return self._actions[request.what](target, request) or missing_effect, cancellation
 
     def _resolve_target(self, request: Inject) -> SimulatedFunction | None:
         """Return the target function. For an injection that needs a port, a device stands for the port above it."""
@@ -225,8 +237,15 @@ class FaultInjector:
 
     def _flap_link(self, target: SimulatedFunction, request: Inject) -> None:
         port = _get_port(target)
+        trace_id = self._trace_id
+
+        def restore_link() -> None:
+            port.set_link_cut(False)
+            if trace_id:  # the card may be added again, long after its removal
+                self.on_fault(target.address, trace_id, "change")
+
         port.set_link_cut()
-        self._board.clock.call_later(request.for_s or _DEFAULT_FLAP_DURATION_S, lambda: port.set_link_cut(False))
+        self._board.clock.call_later(request.for_s or _DEFAULT_FLAP_DURATION_S, restore_link)
 
     def _degrade_link(self, target: SimulatedFunction, request: Inject) -> None:
         link = _get_port(target).link
@@ -255,6 +274,8 @@ class FaultInjector:
             return max(detect_and_report_error(target, error) for _ in range(min(share, _MAX_ERRORS_PER_BURST)))
 
         obstacle = run_burst(0)
+        if obstacle and _has_lost_link(target):
+            return _NO_LINK_NOTE.format(target.address)
         if obstacle:
             return f"the error is not reported, because {obstacle}"
         if self._board.firmware is not None and not _is_contained(target):
@@ -270,16 +291,16 @@ class FaultInjector:
         """
         reason = reg.DpcReason[(request.reason or _DEFAULT_DPC_REASON).upper()]
         received = reason in {reg.DpcReason.ERR_FATAL, reg.DpcReason.ERR_NONFATAL}
-        source = request.source if received else target.address
+        source = (request.source or _choose_sender(target, request)) if received else target.address
         rp_pio = None
         if reason is reg.DpcReason.RP_PIO:
             status = sum({_RP_PIO_BITS[name] for name in request.names or ("memory_timeout",)})
             rp_pio = RpPioError(status, request.header)
         elif request.names:
-            sender = None if source is None else self._board.find_function(source)
+            sender = self._board.find_function(source)
             if sender is not None:
                 latch_error_status(sender, _parse_error(request))
-        trigger_dpc(target, reason, source.requester_id if received and source is not None else 0, rp_pio)
+        trigger_dpc(target, reason, source.requester_id if received else 0, rp_pio)
 
     def _notify_edr(self, target: SimulatedFunction, _: Inject) -> None:
         assert self._board.firmware is not None
@@ -391,6 +412,38 @@ def _list_error_signs(target: SimulatedFunction | None) -> tuple[set[Address], i
     path = () if target is None else (*target.path_to_root(), *filter(None, [target.event_collector]))
     contained = {item.address for item in path if item.get_register(reg.DPC_STATUS) & reg.DpcStatus.TRIGGER}
     return contained, sum(item.uncorrectable_message_count for item in path)
+
+
+def _leaves_fatal_status(request: Inject, target: SimulatedFunction | None) -> bool:
+    """Return whether aer will find an injected error although its message was lost, as in a reset."""
+    if request.what is not Injection.ERROR or target is None or not target.caps.aer:
+        return False
+    unmasked = _parse_error(request).uncorrectable_bits & ~target.get_register(reg.UNCORRECTABLE_MASK)
+    return bool(unmasked & target.get_register(reg.UNCORRECTABLE_SEVERITY) & ~RESET_INDUCED_UNCORRECTABLE)
+
+
+def _is_cut_off(function: SimulatedFunction) -> bool:
+    """Return whether a link above a function is down for another reason than a reset or a containment."""
+    ports = (item.port for item in function.path_to_root() if item is not function)
+    return any(
+        port.is_link_cut
+        or port.function.get_register(reg.SLOT_CONTROL) & reg.SlotControl.POWER_OFF
+        or port.function.get_register(reg.LINK_CONTROL) & reg.LinkControl.LINK_DISABLE
+        for port in ports
+        if isinstance(port, SimulatedPort)
+    )
+
+
+def _has_lost_link(function: SimulatedFunction) -> bool:
+    above = function.port_above()
+    return above is not None and above.link.state is not LinkState.ACTIVE
+
+
+def _choose_sender(port: SimulatedFunction, request: Inject) -> Address:
+    """Return the function whose message has triggered DPC: the one that the request names, or the card's first."""
+    assert port.spec.bus is not None
+    is_port_named = request.target == port.address
+    return port.address.with_requester_id(port.spec.bus[0] << 8) if is_port_named else request.target
 
 
 def _is_contained(function: SimulatedFunction) -> bool:

@@ -13,7 +13,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.error_recoveries import ERROR_CAUSES, is_abandoned_recovery
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, IgnoreReason
-from holdfast.shared.protocol.requests import Inject, Injected
+from holdfast.shared.protocol.requests import Cause, Inject, Injected
 
 from ._outcome import Outcome
 from ._session import Session
@@ -67,39 +67,67 @@ class _RecoveryFollower:
 
     def __init__(self, injected: Injected) -> None:
         self._injected = injected
+        self._trace_ids = {injected.trace_id}  # its own, and those of the errors that have taken over
         self._leases: set[str] = set()  # that have taken its error on
 
     def add_event(self, event: Event) -> Outcome | None:
-        """Return the result, if this event has it."""
-        is_of_error = event.cause in ERROR_CAUSES or event.service == _KERNEL_SERVICE
-        is_own = event.trace_id == self._injected.trace_id
+        """Return the result, if this event has it. Raises Failure if it shows that the result is not known."""
+        is_own = not self._trace_ids.isdisjoint(event.trace_ids)
         data = event.read(EVENT_DATA_CLASSES[event.what])
-        if event.lease and self._takes_error_on(data, is_of_error=is_of_error):
+        if event.lease and self._takes_error_on(event, data):
             self._leases.add(event.lease)
-        if is_abandoned_recovery(event):  # the next coordinator goes on with it
-            return None
         match data:
-            case events.RecoveryClosed(preempted_by=str(successor)) if event.lease in self._leases:
-                self._leases.add(successor)
-            case events.RecoveryClosed() as closed if event.lease in self._leases or (is_own and is_of_error):
-                if closed.verdicts:
-                    return Outcome(event.lease or "", str(event.port), closed.verdicts, closed.degraded, why=closed.why)
-                return _make_no_recovery(self._injected, closed.why or "")
-            case events.ErrorIgnored(reason=reason, why=why) | events.ContainmentIgnored(reason=reason, why=why):
-                if reason is IgnoreReason.CAUSED_BY_RESET and event.lease and event.lease.startswith("r-"):
+            case events.RecoveryClosed() if is_abandoned_recovery(event):
+                pass  # the next coordinator goes on with it
+            case events.RecoveryClosed() if event.lease in self._leases or (is_own and self._has_cleared(event, data)):
+                return self._follow_result(event, data)
+            case events.ErrorIgnored() | events.ContainmentIgnored() if is_own and not self._leases:
+                if data.reason is IgnoreReason.CAUSED_BY_RESET and event.lease and event.lease.startswith("r-"):
                     self._leases.add(event.lease)
-                elif not self._leases and reason not in {IgnoreReason.CONTAINED, IgnoreReason.STALE}:
-                    return _make_no_recovery(self._injected, why)
+                elif data.reason is not IgnoreReason.CONTAINED:
+                    return _make_no_recovery(self._injected, data.why)
+            case events.LeaseClosed() if event.cause == Cause.SLOT_OPERATION and self._is_cleared_by(data):
+                return _make_no_recovery(self._injected, "hotplug has switched its slot, and the error is gone")
+            case events.LeaseAcknowledged() if self._is_cleared_by(data):
+                return _make_no_recovery(
+                    self._injected, "aer has cleared it together with an error that it has ignored"
+                )
         return None
 
-    def _takes_error_on(self, data: events.EventData | None, *, is_of_error: bool) -> bool:
+    def _takes_error_on(self, event: Event, data: events.EventData | None) -> bool:
+        """Return whether a lease will clear the error. Its id need not show that: a restart of the fabric loses ids."""
         match data:
-            case events.RecoveryStarted() | events.RecoveryJoined() | events.RecoveryWaiting():
-                return is_of_error
+            case events.RecoveryStarted() | events.RecoveryJoined():
+                return event.cause in ERROR_CAUSES or event.service == _KERNEL_SERVICE
             case events.RecoveryProgress(continues=str(earlier)):
                 return earlier in self._leases
         # A recovery in progress releases a new containment, which nothing else reports.
         return isinstance(data, events.ContainmentReleased)
+
+    def _is_cleared_by(self, data: events.LeaseClosed | events.LeaseAcknowledged) -> bool:
+        return not (self._leases or self._trace_ids.isdisjoint(data.handled))
+
+    def _has_cleared(self, event: Event, closed: events.RecoveryClosed) -> bool:
+        """Return whether an operation was for the error. A reset may have the same id, if its client chose that."""
+        is_of_error = event.cause in ERROR_CAUSES or event.service == _KERNEL_SERVICE
+        return is_of_error or not self._trace_ids.isdisjoint(closed.handled)
+
+    def _follow_result(self, event: Event, closed: events.RecoveryClosed) -> Outcome | None:
+        if closed.preempted_by is not None:
+            self._leases.add(closed.preempted_by)
+            return None
+        if closed.next_fault is not None:
+            self._trace_ids.add(closed.next_fault)
+            return None
+        if closed.verdicts:
+            return Outcome(event.lease or "", str(event.port), closed.verdicts, closed.degraded, why=closed.why)
+        if event.service == _KERNEL_SERVICE and closed.why:
+            raise Failure(
+                ExitCode.FAILED,
+                f"the result of the recovery after {self._injected.what} at {self._injected.target} is not known: "
+                f"{closed.why}; check `holdfast status`",
+            )
+        return _make_no_recovery(self._injected, closed.why or "")
 
 
 def _make_no_recovery(injected: Injected, reason: str) -> Outcome:

@@ -42,7 +42,7 @@ async def report_and_clear_errors(
             continue
         cleared = clearable_errors(target.saved, errors)
         if errors.uncorrectable_status or errors.correctable_status:
-            await EmitEvent(target.saved.address, _make_errors_event(errors, cleared))
+            await EmitEvent(target.saved.address, _make_errors_event(target.saved, errors, cleared))
         clears += _error_clear_operations(target.function, errors, cleared)
     clears += [
         write_op(port, reg.RP_PIO_STATUS, value)
@@ -66,7 +66,7 @@ def clearable_errors(saved: SavedFunction, errors: ErrorRegisters) -> ClearedErr
     )
 
 
-def _make_errors_event(errors: ErrorRegisters, cleared: ClearedErrors) -> RecoveryErrors:
+def _make_errors_event(saved: SavedFunction, errors: ErrorRegisters, cleared: ClearedErrors) -> RecoveryErrors:
     return RecoveryErrors(
         uncorrectable=errors.uncorrectable_status,
         correctable=errors.correctable_status,
@@ -76,6 +76,7 @@ def _make_errors_event(errors: ErrorRegisters, cleared: ClearedErrors) -> Recove
         ),
         reports=errors.uncorrectable_reports,
         cleared=cleared,
+        was_unreadable=saved.uncorrectable_status is None,
     )
 
 

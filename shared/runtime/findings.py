@@ -15,6 +15,7 @@ from holdfast.shared.protocol.events import ContainmentEntered, ErrorFatal, Erro
 
 from . import timeouts
 from ._nondeterminism import cpu_time_s
+from ._traces import use_trace
 from .service import ServiceContext
 
 _SENDER_STATUS_WAIT_S: Final = 10.0  # for the recovery to read the error that a contained function has sent
@@ -27,6 +28,7 @@ class FindingPublisher:
         self._context = context
         self._diagnosis = LiveDiagnosis(kernel_drives_ports=False)
         self._timer: asyncio.TimerHandle | None = None
+        self._trace_ids: dict[str, str | None] = {}  # of the last error at each port or function
         self._evaluation_delay_s = timeouts.DIAGNOSIS_DELAY_S
 
     def add_lines(self, lines: Iterable[str]) -> None:
@@ -38,7 +40,9 @@ class FindingPublisher:
 
     def note_trace(self, event: Event) -> None:
         """Note the trace of an event, so that the finding about it gets that too."""
-        self._context.traces.note_sign(event.port, event.trace_id)
+        sender = event.data.get("function") or event.data.get("source")
+        for address in (str(event.port), str(sender)):
+            self._trace_ids[address] = event.trace_id
 
     def close(self) -> None:
         """Cancel the pending evaluation."""
@@ -49,7 +53,8 @@ class FindingPublisher:
         self._timer = None
         started = cpu_time_s()
         for function, finding in self._diagnosis.new_findings():
-            self._context.events.publish(finding, function)
+            with use_trace(self._trace_ids.get(str(function))):
+                self._context.events.publish(finding, function)
         self._evaluation_delay_s = max(timeouts.DIAGNOSIS_DELAY_S, (cpu_time_s() - started) / MAX_CPU_SHARE)
 
 

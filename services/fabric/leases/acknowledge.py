@@ -15,6 +15,7 @@ from holdfast.shared.protocol.events import LeaseAcknowledged
 from holdfast.shared.protocol.fabric import AcknowledgeErrors, AcknowledgeReply, Executed, Operation
 
 from .access import access_event_fields
+from .faults import end_ignored_errors
 
 
 async def clear_acknowledged_errors(state: FabricState, request: AcknowledgeErrors) -> AcknowledgeReply:
@@ -47,9 +48,12 @@ async def clear_acknowledged_errors(state: FabricState, request: AcknowledgeErro
                 f"the aer service may not currently clear offset {operation.offset:#x} of {operation.function}",
             )
     values = values_to_wire(await run_operations(request.operations))
+    handled: tuple[str, ...] = ()
+    if request.trace_id is not None and known:
+        handled = await end_ignored_errors(state, topology.path_to_root(known[0])[-1], request.trace_id)
     for operation, value in zip(request.operations, values, strict=True):
         covering = next(iter(state.leases_covering(operation.function)), None)
-        cleared = LeaseAcknowledged(**access_event_fields(operation, value))
+        cleared = LeaseAcknowledged(**access_event_fields(operation, value), handled=handled)
         port = topology.lease_address(operation.function)
         lease_id, trace_id = (covering.id, None) if covering else (None, request.trace_id)
         await RecordEvent(make_event(cleared, port, lease_id, trace_id=trace_id))

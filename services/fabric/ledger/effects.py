@@ -9,14 +9,14 @@ from datetime import datetime
 
 import msgspec
 
-from holdfast.services.fabric.hardware.interface import Resources
+from holdfast.services.fabric.hardware.interface import FaultInjected, Resources
 from holdfast.shared.decisions.effects import Effect
 from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.health_rules.cards import Card, UnreadableCards
 from holdfast.shared.pcie import Address, Incarnation
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import EventData
-from holdfast.shared.protocol.fabric import KernelActivity, Use
+from holdfast.shared.protocol.fabric import KernelActivity, Lease, Use
 from holdfast.shared.recovery.injection import AerError
 
 from .discovery import EnumerationResult
@@ -48,6 +48,20 @@ class GetMonotonicTime(msgspec.Struct, Effect[float], frozen=True):
 
 class GetWallTime(msgspec.Struct, Effect[datetime], frozen=True):
     """Read the date and time, for a record that outlasts a reboot."""
+
+
+class ListInjectedFaults(msgspec.Struct, Effect[tuple[FaultInjected, ...]], frozen=True):
+    """List the faults that the simulator has latched at and below a port, and that have not ended."""
+
+    port: Address
+
+
+class EndFaults(msgspec.Struct, Effect[str], frozen=True):
+    """Drop the trace ids of faults that `lease`, or else aer, has cleared. The result is the port's next id."""
+
+    port: Address
+    faults: tuple[FaultInjected, ...]
+    lease: Lease | None
 
 
 class AllocateFencingToken(msgspec.Struct, Effect[int], frozen=True):

@@ -119,7 +119,7 @@ def _decide_button_press(context: SlotDecisionInputs) -> SlotDecision:
         slot = slot.with_fields(button_deadline=context.now + context.delays.button_grace_s)
         indicator = reg.Indicator.BLINK
     writes = set_indicators_op(context.observation.port, power=indicator, attention=reg.Indicator.OFF)
-    return SlotDecision(writes=writes, slot=slot, reason="attention button")
+    return SlotDecision(writes=writes, slot=slot, reason=SwitchReason.BUTTON)
 
 
 def handle_button_timeout(context: SlotDecisionInputs) -> SlotDecision | None:
@@ -130,14 +130,14 @@ def handle_button_timeout(context: SlotDecisionInputs) -> SlotDecision | None:
     if context.row.result in {SlotAction.REMOVE_AFTER_GRACE, SlotAction.REMOVE_NOW, SlotAction.REPLACE}:
         return None
     if slot.is_occupied:
-        return decide_disable(context, "powered off by the attention button")
+        return decide_disable(context, SwitchReason.OFF_BUTTON)
     if context.observation.may_hold_card:
-        return decide_enable(context, "attention button")
+        return decide_enable(context, SwitchReason.BUTTON)
     writes = set_indicators_op(context.observation.port, power=reg.Indicator.OFF)
     return SlotDecision(
         writes=writes,
         slot=slot.after_event(SlotStateEvent.NO_DEVICES, button_deadline=None),
-        reason="the slot is empty",
+        reason=SwitchReason.BUTTON_EMPTY,
     )
 
 

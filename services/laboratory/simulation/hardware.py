@@ -14,6 +14,7 @@ from holdfast.services.fabric.hardware.interface import (
     DriverChanged,
     EdrNotified,
     FaultInjected,
+    FaultKind,
     FunctionsChanged,
     HardwareAvailable,
     HardwareEventListener,
@@ -71,7 +72,9 @@ class SimulatedHardware:
     async def run(self, listener: HardwareEventListener) -> None:
         """Report that the hardware is available, then its interrupts and EDR notifications, until cancelled."""
         self._machine.add_interrupt_listener(lambda function, vector: listener(InterruptRaised(function, vector)))
-        self._machine.injector.on_fault = lambda *fault: listener(FaultInjected(*fault))
+        self._machine.injector.on_fault = lambda function, trace_id, kind: listener(
+            FaultInjected(function, trace_id, FaultKind(kind))
+        )
         listener(HardwareAvailable())
         firmware = self._machine.firmware
         if firmware is not None:

@@ -54,6 +54,7 @@ from ._recoveries import (
 )
 from ._slots import (
     FOUND_AT_STARTUP,
+    OFF_BY_BUTTON,
     DeviceAdded,
     DeviceChannel,
     DeviceData,

@@ -79,7 +79,7 @@ def make_unreadable_error_event(function: Address, severity: Severity, *, receiv
 
 
 class ErrorIgnored(EventData, frozen=True):
-    """Errors for which no recovery was started."""
+    """Errors for which no recovery was started. Under a lease, `handled` has their own trace id."""
 
     reason: IgnoreReason
     why: str
@@ -88,6 +88,7 @@ class ErrorIgnored(EventData, frozen=True):
     names: tuple[str, ...] = ()
     status: int | None = None
     text: tuple[str, ...] = ()
+    handled: tuple[str, ...] = ()
 
 
 class ContainedPortError(msgspec.Struct, frozen=True, kw_only=True):

@@ -30,11 +30,12 @@ class RecoveryStarted(EventData, frozen=True):
 
 
 class RecoveryJoined(EventData, frozen=True):
-    """A second error joined a running recovery."""
+    """A second error joined a running recovery. `handled` has its trace id, if that is another."""
 
     second_cause: Cause = msgspec.field(name="second")
     functions: tuple[Address, ...]
     evidence: dict[str, Any]
+    handled: tuple[str, ...] = ()
 
 
 class RecoveryWaiting(EventData, frozen=True):
@@ -101,13 +102,17 @@ class ClearedErrors(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RecoveryErrors(EventData, frozen=True):
-    """Error status of a function after its link returned, and which bits are cleared."""
+    """Error status of a function after its link returned, and which bits are cleared.
+
+    `was_unreadable`: it did not respond when the lease opened, as behind DPC, so no other event has these errors.
+    """
 
     uncorrectable: int
     correctable: int
     names: tuple[str, ...]
     reports: tuple[ErrorReport, ...]
     cleared: ClearedErrors
+    was_unreadable: bool = False
 
 
 class RecoveryBroken(EventData, frozen=True):
@@ -122,6 +127,9 @@ class RecoveryClosed(EventData, frozen=True):
 
     `why`: the reason that it did not start, or that a function has failed. `degraded`: the functions that recovered
     with a slower or narrower link. Each operation has exactly one such event.
+
+    `handled`: the trace ids of the other faults that it has cleared. `next_fault`: that of an error which has disturbed
+    the card again, so that the recovery from that one has the final result.
     """
 
     verdicts: dict[str, Verdict]
@@ -129,8 +137,17 @@ class RecoveryClosed(EventData, frozen=True):
     duration_s: float | None = msgspec.field(default=None, name="took_s")
     preempted_by: str | None = msgspec.field(default=None, name="absorbed_by")
     why: str | None = None
+    handled: tuple[str, ...] = ()
+    next_fault: str | None = None
 
     @classmethod
     def from_result(cls, result: LeaseResult) -> Self:
         """Return the event that publishes a result."""
-        return cls(verdicts=result.verdicts, degraded=result.degraded, duration_s=result.duration_s, why=result.why)
+        return cls(
+            verdicts=result.verdicts,
+            degraded=result.degraded,
+            duration_s=result.duration_s,
+            why=result.why,
+            handled=result.handled,
+            next_fault=result.next_fault,
+        )

@@ -46,3 +46,5 @@ class LeaseResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     duration_s: float | None = None
     why: str | None = None
     is_abandoned: bool = False
+    handled: tuple[str, ...] = ()
+    next_fault: str | None = None

@@ -17,7 +17,7 @@ def register_traces(host: str, book: TraceBook) -> None:
 
 
 def add_trace_id(_logger: Any, _method: str, line: dict[str, Any]) -> dict[str, Any]:
-    """Add the trace of a line's lease, of the request that is being handled, or of what is happening at its port."""
+    """Add the trace of a line's lease, of the request that is being handled, or of the lease that covers its port."""
     if "trace_id" in line or line["event"] in _EVENT_NAMES:
         return line
     only_host = next(iter(_books_by_host)) if len(_books_by_host) == 1 else ""
@@ -25,7 +25,7 @@ def add_trace_id(_logger: Any, _method: str, line: dict[str, Any]) -> dict[str, 
     trace_id = (book and book.of_lease(line.get("lease"))) or current_trace_id.get()
     if not trace_id and book is not None and "port" in line:
         with contextlib.suppress(AddressError):
-            trace_id = book.find_current(Address.parse(str(line["port"])))
+            trace_id = book.of_port(Address.parse(str(line["port"]))).of_lease
     if trace_id:
         line["trace_id"] = trace_id
     return line

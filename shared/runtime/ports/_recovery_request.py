@@ -19,13 +19,14 @@ _PERMANENT_REFUSALS: Final = frozenset({Reason.POLICY, Reason.UNSUPPORTED, Reaso
 
 
 async def request_recovery(
-    context: ServiceContext, request: Recover, text: Sequence[str] = ()
+    context: ServiceContext, request: Recover, trace_id: str | None, text: Sequence[str] = ()
 ) -> Accepted | Refused | None:
     """Send one request. A refusal is final; None means that it must be repeated. Raises BusUnreachable.
 
-    The error is published before it has a lease. So its `text` is logged again here, with the lease id.
+    The error is published before it has a lease. So its `text` is logged again here, with the lease id. `trace_id`
+    is the one that it was published with: the fabric may have restarted since, and would have another.
     """
-    request = replace(request, trace_id=context.traces.begin_error(request.port))
+    request = replace(request, trace_id=trace_id or context.traces.of_port(request.port).of_error)
     subject = subjects.coordinator(context.host, request.subject)
     try:
         reply = await send_request(context.bus, subject, request, timeout_s=timeouts.COORDINATOR_REPLY_TIMEOUT_S)

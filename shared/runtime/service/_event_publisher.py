@@ -1,16 +1,18 @@
 """Publish a service's events: each is numbered, timestamped, sent to NATS, counted and logged (P10)."""
 
+from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
 import structlog
+from msgspec.structs import replace
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import Event, EventData, EventType
 from holdfast.shared.runtime._failpoints import hit_event_failpoints
 from holdfast.shared.runtime._nondeterminism import wall_clock
-from holdfast.shared.runtime._traces import get_trace_book
+from holdfast.shared.runtime._traces import current_trace_id, get_trace_book
 from holdfast.shared.runtime.bus import Bus
 from holdfast.shared.runtime.logs import event_log_level
 from holdfast.shared.runtime.metrics import Metrics
@@ -25,6 +27,7 @@ class EventPublisher:
         self._host = host
         self._seq = 0
         self._traces = get_trace_book(bus, host)
+        self.find_trace: Callable[[Event], str | None] = self._get_carried_trace  # of an event that brings none
         self._count_event = None if metrics is None else metrics.make_event_counter(host)
         self._log = structlog.get_logger().bind(service=service, host=host)
 
@@ -90,7 +93,7 @@ class EventPublisher:
         trace_id: str | None = None,
     ) -> Event:
         self._seq += 1
-        return Event(
+        event = Event(
             what=event_type,
             host=self._host,
             port=port,
@@ -100,5 +103,11 @@ class EventPublisher:
             lease=lease,
             cause=cause,
             data=data,
-            trace_id=trace_id or self._traces.for_event(event_type, port, lease),
+            trace_id=trace_id,
         )
+        if trace_id or event_type is EventType.ERROR_CORRECTABLE:
+            return event
+        return replace(event, trace_id=self.find_trace(event))
+
+    def _get_carried_trace(self, event: Event) -> str | None:
+        return self._traces.of_lease(event.lease) or current_trace_id.get()

@@ -129,7 +129,8 @@ async def test_logs_of_real_processes():
         assert (sorted(names), pongs.pending_msgs) == (sorted(stack.services), 0)
 
     services = {line["service"] for line in lines if line.get("trace_id") == TRACE_ID}
-    assert services >= {"machine", "dpc", "fabric", "coordinator", "hotplug"}
+    assert services >= {"machine", "aer", "fabric", "coordinator", "hotplug"}
+    assert [line["trace_id"] for line in lines if line["event"] == "containment.entered"] == [second["trace_id"]]
     assert all(line["instance"].startswith(line["service"]) for line in lines)
     types = defaultdict(set)
     for line in lines:

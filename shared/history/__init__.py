@@ -4,5 +4,5 @@ This package only reads events. Their timestamps are for display and never drive
 has a sentence for each event type. `search` finds the events of one lease, `outage` its beginning and its result,
 `chronology` orders events, `lease_log` and `timeline` arrange them, and `printing` writes to the terminal.
 `lease_summaries` and `event_table` condense each lease, for the web UI and for the rows of `operations`.
-`escalations` joins the leases of one `reset --escalate`.
+`escalations` joins the leases of one `reset --escalate`. `causes` decides which events belong together.
 """

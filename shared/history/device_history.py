@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,9 +20,10 @@ from holdfast.shared.protocol.events import (
     SlotPowerFault,
 )
 
+from .causes import ERROR_TO_FINDING, share_cause
+
 _MAX_CHANGES: Final = 200  # of one function: two for each operation that is listed
 _MAX_FINDINGS: Final = 200  # more than are listed
-_MAX_DIAGNOSIS_DELAY: Final = timedelta(seconds=5)  # from an error to its finding; usually 1 s
 
 
 class PastDevice(msgspec.Struct, frozen=True):
@@ -49,13 +50,13 @@ class DeviceHistory:
     def __init__(self) -> None:
         self._changes_by_function: dict[Address, deque[_Change]] = {}
         self._functions_by_port: dict[Address, set[Address]] = {}
-        self._last_error_at: dict[Address, datetime] = {}  # by port, and by function
+        self._last_errors: dict[Address, Event] = {}  # by port, and by function
         self._error_time_by_finding: dict[tuple[Address, datetime], datetime] = {}
 
     def add_event(self, event: Event) -> Address | None:
         """Follow an event. Return the function at which it adds a device other than the last one."""
         for address in _list_error_addresses(event):
-            self._last_error_at[address] = event.at
+            self._last_errors[address] = event
         if event.what is EventType.FINDING_MADE:
             self._date_finding(event)
         change = event.read(DeviceAdded) or event.read(DeviceRemoved)
@@ -70,10 +71,10 @@ class DeviceHistory:
 
     def _date_finding(self, finding: Event) -> None:
         """Remember when the error behind a finding occurred. The card may have been swapped during the diagnosis."""
-        error_at = self._last_error_at.get(finding.port)
-        if error_at is None or finding.at - error_at > _MAX_DIAGNOSIS_DELAY:
+        error = self._last_errors.get(finding.port)
+        if error is None or not share_cause(error, finding, ERROR_TO_FINDING):
             return
-        self._error_time_by_finding[finding.port, finding.at] = error_at
+        self._error_time_by_finding[finding.port, finding.at] = error.at
         if len(self._error_time_by_finding) > _MAX_FINDINGS:
             del self._error_time_by_finding[next(iter(self._error_time_by_finding))]
 

@@ -15,12 +15,10 @@ from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Conclusion, ResetStep
 
+from .causes import FUNCTION_TO_FUNCTION, STEP_TO_RESULT, share_cause
 from .outage import find_final_verdicts
 
-_SETTLE_TIME: Final = timedelta(seconds=90)  # the longest that the command waits for the result of a step
-_SAME_ENUMERATION: Final = timedelta(seconds=5)  # between the functions of one card
-_MAX_STEP_GAP: Final = timedelta(minutes=3)  # a step may also wait for a lease, or for a service to restart
-_MAX_STEP_TIME: Final = timedelta(hours=1)  # if its end was not recorded
+MAX_WAIT: Final = timedelta(hours=1)  # for the end of an operation; after that its row comes out of order
 _CONSEQUENCES: Final = frozenset(
     {EventType.DEVICE_ADDED, EventType.DEVICE_REMOVED, EventType.LINK_DOWN, EventType.SLOT_NOT_READY}
 )
@@ -59,7 +57,9 @@ class EscalationRecord:
         self._last_at = first.at
         self.is_running = False
         self._is_search = False  # the step is for a card that was not listed
-        self._settled_at = first.at  # a later change is no consequence of the step
+        self._is_concluded = False
+        # The end of the step, or the addition of a function, if more changes may follow from it.
+        self._awaits_change: tuple[Event, timedelta] | None = None
 
     def start_step(self, event: Event, step: ResetStep, target: Address) -> None:
         """Begin the next step."""
@@ -69,6 +69,7 @@ class EscalationRecord:
         self.change = None
         self._is_search = starts_search(event)
         self.is_running = True
+        self._awaits_change = None
         self._last_at = event.at
         if len(self.steps) == 1 and not self._is_search:
             self.device = target
@@ -76,8 +77,10 @@ class EscalationRecord:
     def add_step_event(self, event: Event) -> None:
         """Add an event of the last step's lease."""
         self.last_step.append(event)
-        if (conclusion := find_conclusion([event])) is not None and not conclusion.has_succeeded:
-            self._settled_at = event.at  # a card that appears now was reseated or swapped
+        if (conclusion := find_conclusion([event])) is not None:
+            self._is_concluded = True
+            if not conclusion.has_succeeded:
+                self._awaits_change = None  # a card that appears now was reseated or swapped
         if event.what is EventType.RECOVERY_CLOSED:
             self.is_running = False
             self._last_at = event.at
@@ -87,22 +90,23 @@ class EscalationRecord:
             has_failed = not _RECOVERED.issuperset(verdicts.values())
             if has_failed or not self._is_search:
                 self.change = None
-            self._settled_at = event.at + (_SETTLE_TIME if has_failed or self._is_search else timedelta())
+            self._awaits_change = (event, STEP_TO_RESULT) if has_failed or self._is_search else None
 
     def add_consequence(self, event: Event) -> bool:
         """Add an event of the port if the last step accounts for it, and return whether it does."""
-        if event.what not in _CONSEQUENCES or not (self.is_running or event.at <= self._settled_at):
+        follows = self.is_running or (self._awaits_change is not None and share_cause(event, *self._awaits_change))
+        if event.what not in _CONSEQUENCES or not follows:
             return False
         if (added := event.read(events.DeviceAdded)) is not None:
             self.device = self.device or added.function
-            self._settled_at = min(self._settled_at, event.at + _SAME_ENUMERATION)
+            self._awaits_change = self._awaits_change and (event, FUNCTION_TO_FUNCTION)
         if event.what in {EventType.DEVICE_ADDED, EventType.DEVICE_REMOVED}:
             self.change = event
         return True
 
     def is_complete(self, now: datetime) -> bool:
         """Return whether no event at or after this time can belong to it."""
-        return now - self._last_at > (_MAX_STEP_TIME if self.is_running else _MAX_STEP_GAP)
+        return self._is_concluded or now - self._last_at > MAX_WAIT
 
 
 class EscalationTracker:

@@ -1,14 +1,16 @@
 """Decide whether an operation or a single event reports a failure, for `history --failed`. No I/O."""
 
 from collections.abc import Iterable, Sequence
-from datetime import timedelta
+from itertools import takewhile
 from typing import Final
 
 from holdfast.shared.protocol.earlier_releases import follows_logged_link_down, is_power_request
-from holdfast.shared.protocol.events import Event, EventType, SlotChanged
+from holdfast.shared.protocol.events import OFF_BY_BUTTON, Event, EventType, RecoveryClosed, SlotChanged
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause, SlotState
 from holdfast.shared.protocol.routes import User
 
+from .causes import LOSS_TO_REMOVAL, share_cause
 from .event_table import is_error
 from .lease_summaries import LeaseSummary, find_exit_code
 
@@ -16,7 +18,11 @@ _FAILURE_EVENT_TYPES: Final = frozenset(
     {EventType.SLOT_NOT_READY, EventType.LEASE_ORPHANED, EventType.QUARANTINE_ENTERED}
 )
 _LINK_LOSS_EVENT_TYPES: Final = frozenset({EventType.CONTAINMENT_ENTERED, EventType.ERROR_FATAL})
-_MAX_REMOVAL_DELAY: Final = timedelta(seconds=60)  # after its cause; a driver may need that long to unbind
+_RETURNS: Final = frozenset({EventType.DEVICE_ADDED, EventType.DEVICE_KEPT, EventType.LINK_UP})
+# A later removal is judged by these.
+PORT_STATE_EVENT_TYPES: Final = (
+    _LINK_LOSS_EVENT_TYPES | _RETURNS | {EventType.LINK_DOWN, EventType.SLOT_CHANGED, EventType.RECOVERY_CLOSED}
+)
 
 
 def has_operation_failed(summary: LeaseSummary, own: Sequence[Event], port_events: Sequence[Event]) -> bool:
@@ -40,12 +46,21 @@ def _is_loss(removal: Event, candidates: Iterable[Event]) -> bool:
     """Return whether a device was removed without a request.
 
     Holdfast does not see a request through sysfs, as for a virtual function. So a removal that is not hotplug's own
-    slot operation is a loss only if the link went down before it.
+    slot operation is a loss only if it follows from the loss of the link, or the link has not come back since.
     """
-    recent = [event for event in candidates if timedelta() <= removal.at - event.at <= _MAX_REMOVAL_DELAY]
-    if _was_requested(recent):
+    newest_first = sorted((event for event in candidates if event.at <= removal.at), key=lambda event: event.at)[::-1]
+    if _was_requested(newest_first):
         return False
-    return (removal.service == User.HOTPLUG and removal.lease is not None) or any(map(_shows_link_loss, recent))
+    if removal.service == User.HOTPLUG and removal.lease is not None:
+        return True
+    of_same_cause = (event for event in newest_first if share_cause(event, removal, LOSS_TO_REMOVAL))
+    since_return = takewhile(lambda event: not _shows_return(event), newest_first)
+    return any(map(_shows_link_loss, (*of_same_cause, *since_return)))
+
+
+def _shows_return(event: Event) -> bool:
+    closed = event.read(RecoveryClosed)
+    return event.what in _RETURNS or (closed is not None and {*closed.verdicts.values()} == {Verdict.KEPT})
 
 
 def _shows_link_loss(event: Event) -> bool:
@@ -56,16 +71,18 @@ def _shows_link_loss(event: Event) -> bool:
     return event.what in _LINK_LOSS_EVENT_TYPES
 
 
-def _was_requested(recent: Iterable[Event]) -> bool:
+def _was_requested(newest_first: Iterable[Event]) -> bool:
     """Return whether `power off` or the attention button has requested a removal.
 
     In mode protect, hotplug publishes the request, and the kernel service then publishes pciehp's change of the slot.
     """
-    for event in sorted(recent, key=lambda event: event.at, reverse=True):
+    for event in takewhile(lambda event: event.what is not EventType.DEVICE_ADDED, newest_first):
         if (change := event.read(SlotChanged)) is None:
             continue
         if change.to in {SlotState.POWER_ON, SlotState.ON}:  # an earlier request was cancelled, or for another card
             return False
-        if is_power_request(change) or SlotState.BLINKING_OFF in {change.before, change.to}:
+        if is_power_request(change) or change.to is SlotState.BLINKING_OFF:
             return True
+        if change.before is SlotState.BLINKING_OFF:  # the card may have been lost while the indicator was blinking
+            return not follows_logged_link_down(change) if event.service == User.KERNEL else change.why == OFF_BY_BUTTON
     return False

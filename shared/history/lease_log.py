@@ -20,17 +20,18 @@ from holdfast.shared.protocol.events import (
 )
 from holdfast.shared.protocol.fabric import Verdict
 
+from .causes import AROUND_LEASE, has_recorded_cause, share_cause
 from .chronology import SentenceBuilder, order_events
-from .outage import INHERITED_EVENT_TYPES, find_final_verdicts, find_outage_start
+from .outage import FAULT_EVENT_TYPES, INHERITED_EVENT_TYPES, find_final_verdicts, find_outage_start, list_results
 from .text import EVENT_FORMATS, CauseOrConsequence, get_event_reason
 
-RELATED_EVENT_WINDOW_S: Final = 1.0  # before and after the lease, for events of the same ports
 # A lease is finished when both the fabric's lease and the coordinator's recovery have ended, if they began.
 ACTIVITY_BY_START_EVENT: Final = {
     EventType.LEASE_OPENED: "lease",
     EventType.RECOVERY_STARTED: "recovery",
     EventType.RECOVERY_WAITING: "recovery",
 }
+_STARTS: Final = FAULT_EVENT_TYPES | {EventType.LEASE_MASKED}
 _RECOVERED_VERDICTS: Final = frozenset({Verdict.KEPT, Verdict.REBOUND})
 _ACTIVITY_BY_END_EVENT: Final = {
     EventType.LEASE_CLOSED: "lease",
@@ -58,42 +59,69 @@ def mentions_lease(event: Event, lease: str) -> bool:
 
 
 class LeaseFootprint(NamedTuple):
-    """The ports and functions that a lease's events concern, and the time that they span.
+    """The ports and functions that a lease's events concern, the faults that it has handled, and its place in time.
 
-    `outage_start` is the time of the fault that the lease recovers from; without one it is `start`.
+    One trace id may have several leases. An event belongs to the next of them if it is a cause, and to the previous one
+    if it is a consequence.
     """
 
     addresses: frozenset[str]
-    outage_start: datetime
-    start: datetime
-    end: datetime
+    trace_ids: frozenset[str]
+    first: Event
+    last: Event
+    outage_start: datetime  # of the fault that the lease recovers from; without one, the time of `first`
+    earlier_results: Sequence[Event] = ()
+    next_start: datetime | None = None  # of another fault or lease
 
     @classmethod
     def from_events(cls, lease_events: Sequence[Event], others: Iterable[Event] = ()) -> Self:
-        """Return the extent of a lease's events. The fault is searched for in `others`."""
+        """Return the extent of a lease's events. What precedes and follows it is searched for in `others`."""
         addresses: set[str] = set()
         for event in lease_events:
             functions = getattr(event.read(EVENT_DATA_CLASSES[event.what]), "functions", ())
             addresses.update(map(str, (event.port, *functions)))
-        outage_start = start = min(event.at for event in lease_events)
-        opening = find_error_recovery_start(lease_events)
-        if opening is not None and opening.lease is not None:
-            at_port = (event for event in others if event.port == opening.port)
-            outage_start = find_outage_start(at_port, opening.lease, start)
-        return cls(frozenset(addresses), outage_start, start, max(event.at for event in lease_events))
+        first = min(lease_events, key=lambda event: event.at)
+        last = max(lease_events, key=lambda event: event.at)
+        nearby = [event for event in others if str(event.port) in addresses]
+        outage_start = first.at
+        if (opening := find_error_recovery_start(lease_events)) is not None and opening.lease is not None:
+            first_own = msgspec.structs.replace(opening, at=first.at)
+            outage_start = find_outage_start((item for item in nearby if item.port == opening.port), first_own)
+        own = (event for event in lease_events if event.what is not EventType.LEASE_REFUSED)  # that has the request's
+        starts = (event.at for event in nearby if event.at > last.at and event.what in _STARTS)
+        return cls(
+            frozenset(addresses),
+            frozenset[str]().union(*(event.trace_ids for event in own)),
+            first,
+            last,
+            outage_start,
+            list_results((event for event in nearby if event.at < first.at), first.lease),
+            min(starts, default=None),
+        )
 
     def includes(self, event: Event) -> bool:
-        """Return whether an event that does not name this lease belongs to it, judging by its port and time."""
+        """Return whether an event that does not name this lease belongs to it."""
         if str(event.port) not in self.addresses:
             return False
         if event.lease is not None:
-            return event.what in INHERITED_EVENT_TYPES and self.outage_start <= event.at < self.start
+            return event.what in INHERITED_EVENT_TYPES and self.outage_start <= event.at < self.first.at
         relation = EVENT_FORMATS[EVENT_DATA_CLASSES[event.what]].relation
-        after = (event.at - self.end).total_seconds()
-        if event.at < self.start:
-            before = (self.outage_start - event.at).total_seconds()
-            return before <= RELATED_EVENT_WINDOW_S and relation is CauseOrConsequence.CAUSE
-        return after <= 0 or (after <= RELATED_EVENT_WINDOW_S and relation is CauseOrConsequence.CONSEQUENCE)
+        if event.at < self.first.at:
+            return relation is CauseOrConsequence.CAUSE and self._is_cause(event)
+        if event.at <= self.last.at:
+            return event.trace_id in self.trace_ids or not (has_recorded_cause(event) and has_recorded_cause(self.last))
+        if event.trace_id in self.trace_ids and self.next_start is not None and event.at >= self.next_start:
+            return False
+        return relation is CauseOrConsequence.CONSEQUENCE and share_cause(
+            event, self.last, AROUND_LEASE, self.trace_ids
+        )
+
+    def _is_cause(self, event: Event) -> bool:
+        if event.at >= self.outage_start:
+            return True
+        if event.trace_id in self.trace_ids:
+            return not any(item.at >= event.at and event.trace_id in item.trace_ids for item in self.earlier_results)
+        return share_cause(event, msgspec.structs.replace(self.first, at=self.outage_start), AROUND_LEASE)
 
 
 def find_error_recovery_start(lease_events: Iterable[Event]) -> Event | None:
@@ -174,8 +202,8 @@ class LeaseLogBuilder:
             self._lease_events.append(event)
             return self._make_line(event)
         extent = LeaseFootprint.from_events(self._lease_events)
-        if not self.is_finished:
-            extent = extent._replace(end=max(extent.end, event.at))
+        if not self.is_finished and event.at > extent.last.at:
+            extent = extent._replace(last=msgspec.structs.replace(extent.last, at=event.at))
         return self._make_line(event) if extent.includes(event) else None
 
     def _make_line(self, event: Event) -> LeaseLogLine:

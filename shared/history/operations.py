@@ -1,7 +1,7 @@
 """Condense events into one row for each operation, and for each other event that matters to an operator. No I/O."""
 
 import re
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final
@@ -16,9 +16,10 @@ from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause, SlotState
 
-from .escalations import EscalationRecord, EscalationTracker, find_conclusion
+from .causes import has_recorded_cause
+from .escalations import MAX_WAIT, EscalationRecord, EscalationTracker, find_conclusion
 from .event_table import build_error_row, build_lease_row, is_error
-from .failures import has_operation_failed, is_failure
+from .failures import PORT_STATE_EVENT_TYPES, has_operation_failed, is_failure
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
 from .lease_summaries import (
     NO_NEW_DEVICE_LABEL,
@@ -28,12 +29,13 @@ from .lease_summaries import (
     is_unused_kernel_lease,
     summarize_lease,
 )
-from .outage import CONTEXT_EVENT_TYPES, find_final_verdicts
+from .outage import CONTEXT_EVENT_TYPES, FAULT_EVENT_TYPES, find_final_verdicts
 from .text import describe_cause, describe_event
 
-_QUIET_GAP: Final = timedelta(seconds=60)  # after it, an event belongs to no earlier one, unless that is still open
-_MAX_WAIT: Final = timedelta(hours=1)  # for the end of a lease; after that its row comes out of order
-_MAX_STEP_DISTANCE: Final = timedelta(minutes=10)  # from the start of one step of an escalation to that of the next
+# These bound the memory and the reading, and decide nothing else.
+_QUIET_GAP: Final = timedelta(seconds=60)  # after it the rows are built, unless a lease or an error is still open
+_MAX_STEP_DISTANCE: Final = timedelta(minutes=10)  # how much further back to read, for the first step of an escalation
+_REMEMBERED_EVENTS: Final = 16  # of each port, from earlier batches
 _MAX_BATCH_EVENTS: Final = 5000  # the audit log may be too large for memory
 _CONTEXT_EVENTS: Final = 200
 _REQUESTED_CAUSES: Final = frozenset({Cause.USER_RESET, Cause.HOLD, Cause.ORPHAN_REPAIR, Cause.QUARANTINE_RELEASE})
@@ -41,6 +43,8 @@ _VERDICTS_WITH_REMOVAL: Final = frozenset({Verdict.REMOVED, Verdict.REPLACED})
 UNKNOWN_REQUESTER: Final = "a client without a key"
 _PROCESS_SUFFIX: Final = re.compile(r"-\d+$")  # of a service's instance name
 _ADVICE: Final = re.compile(r"; [^;]*holdfast .*")  # it was meant for that moment
+_UNCORRECTABLE_TYPES: Final = FAULT_EVENT_TYPES - {EventType.LINK_DOWN}
+_ERROR_RESULT_TYPES: Final = frozenset({EventType.RECOVERY_CLOSED, EventType.LEASE_CLOSED})
 _OWN_ROW_TYPES: Final = frozenset({
     EventType.DEVICE_ADDED, EventType.DEVICE_REMOVED, EventType.LINK_DOWN, EventType.SLOT_BUTTON, EventType.SLOT_LATCH,
     EventType.SLOT_NOT_READY, EventType.LEASE_ORPHANED, EventType.QUARANTINE_ENTERED, EventType.QUARANTINE_RELEASED,
@@ -77,6 +81,7 @@ class RowBuilder:
         self._flush_size = _MAX_BATCH_EVENTS
         self._reported_leases: set[tuple[str, str]] = set()  # hotplug may add to a lease long after its end
         self._escalations = EscalationTracker()
+        self._earlier = defaultdict[tuple[str, Address], deque[Event]](lambda: deque(maxlen=_REMEMBERED_EVENTS))
 
     def add_event(self, event: Event) -> list[HistoryRow]:
         """Add an event, and return the rows that are complete."""
@@ -98,8 +103,8 @@ class RowBuilder:
         open_leases |= {(host, lease) for host, lease in abandoned - _list_continued_leases(self._batch) if lease}
         last_at = self._batch[-1].at
         is_waiting = any(
-            (event.host, event.lease) in open_leases and last_at - event.at < _MAX_WAIT for event in self._batch
-        )
+            (event.host, event.lease) in open_leases and last_at - event.at < MAX_WAIT for event in self._batch
+        ) or any(now - error.at < MAX_WAIT for error in _list_open_errors(self._batch))
         if is_waiting and len(self._batch) < self._flush_size:
             return []
         # A recovery that is about to begin has its error among the last events.
@@ -117,15 +122,17 @@ class RowBuilder:
         for event in batch:
             if event.lease is None or event.what in CONTEXT_EVENT_TYPES:
                 context[event.host, event.port].append(event)
-        # by the identity of their data, which a redated copy of an event shares
+        past = {place: [*self._earlier[place], *own] for place, own in context.items()}
+        for event in (event for event in batch if event.what in PORT_STATE_EVENT_TYPES):
+            self._earlier[event.host, event.port].append(event)
         rows = []
-        handled = set[int]()
+        handled = set[int]()  # by the identity of their data, which a redated copy of an event shares
         for (host, lease), own in _group_by_lease(batch).items():
             addresses = map(Address.parse, LeaseFootprint.from_events(own).addresses)
             nearby = [event for address in addresses for event in context[host, address]]
             related = add_related_events(nearby, own)
             is_new = (host, lease) not in self._reported_leases
-            if is_new and (row := _build_operation_row(lease, own, related, context[host, own[0].port])):
+            if is_new and (row := _build_operation_row(lease, own, related, past.get((host, own[0].port), ()))):
                 self._reported_leases.add((host, lease))
                 rows.append(_attach_events(row, [*own, *nearby], related))
                 handled |= _find_summarized(own, related)
@@ -139,7 +146,15 @@ class RowBuilder:
         continued = _list_continued_leases(batch)
         rows = [row for row in rows if (row.host, row.lease) not in continued]
         rows += map(_build_escalation_row, self._escalations.pop_complete(now))
-        return sorted((*rows, *_build_event_rows(others, context)), key=lambda row: row.at)
+        return sorted((*rows, *_build_event_rows(others, past)), key=lambda row: row.at)
+
+
+def _list_open_errors(batch: Sequence[Event]) -> list[Event]:
+    """Return the errors that await their recovery, as when the coordinator is down."""
+    results = (event for event in batch if event.what in _ERROR_RESULT_TYPES)
+    ended = frozenset[str]().union(*(event.trace_ids for event in results))
+    errors = (event for event in batch if event.what in _UNCORRECTABLE_TYPES and has_recorded_cause(event))
+    return [event for event in errors if event.trace_id not in ended]
 
 
 def _attach_events(row: HistoryRow, stored: Iterable[Event], related: Iterable[Event]) -> HistoryRow:
@@ -417,7 +432,7 @@ def _build_event_rows(
         if is_failure(event, by_port.get((event.host, event.port), ())):
             row = msgspec.structs.replace(row, has_failed=True, failure_events=(event,))
         may_flood = is_error(event) or event.what is EventType.LEASE_REFUSED
-        hour = row.at.timestamp() // _MAX_WAIT.total_seconds()
+        hour = row.at.timestamp() // MAX_WAIT.total_seconds()
         key = (row.host, row.port, row.device, row.what, row.actor, hour) if may_flood else number
         if (first := merged.get(key)) is not None:
             failure_events = (*first.failure_events, *row.failure_events)

@@ -15,7 +15,7 @@ from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed, Re
 from holdfast.shared.protocol.trace_context import TRACE_ID_PATTERN
 
 from .lease_log import ACTIVITY_BY_START_EVENT, find_error_recovery_start, find_last_recovery, is_lease_finished
-from .outage import CONTEXT_EVENT_TYPES, find_successor
+from .outage import CONTEXT_EVENT_TYPES, find_next_fault, find_successor
 
 # Events are stored slightly out of order: a service may have been disconnected, and clocks differ. So this much more is
 # read at both ends.
@@ -23,6 +23,7 @@ _MAX_TIMESTAMP_DISORDER_S: Final = 10.0
 # A backlog, or the events from beyond a step of the clock, may be on the wrong side of a lease. This many are read.
 _MAX_MISPLACED_EVENTS: Final = 1000
 _MAX_OUTAGE_EVENTS: Final = 1000  # read before a recovery, to find its fault
+_OPERATION_EVENT_TYPES: Final = (EventType.RECOVERY_STARTED, EventType.RECOVERY_JOINED, EventType.RECOVERY_CLOSED)
 _PORT_IN_LEASE_ID: Final = re.compile(r"-([0-9a-f]{4,8}-[0-9a-f]{2}-[0-9a-f]{2}-[0-7])-")
 _DEVICE_NAME_CHARACTERS: Final = re.compile(r"[:(/]")  # 3b:00.0, slot:41, Slot(41), /dev/nvme0n1
 
@@ -88,6 +89,9 @@ async def _read_final_record(session: Session, text: str | None) -> LeaseWithEve
         if successor := find_successor(own) or await _find_continuation(session, own):
             with contextlib.suppress(Failure):  # its events may not be stored yet
                 record = await _read_lease_record(session, successor)
+        elif next_fault := find_next_fault(own):
+            with contextlib.suppress(Failure):  # its recovery may not have begun yet
+                record = await _read_lease_record(session, await _find_lease_of_trace(session, next_fault))
     return record
 
 
@@ -103,13 +107,19 @@ async def _find_continuation(session: Session, lease_events: Iterable[Event]) ->
 
 
 async def _find_lease_of_trace(session: Session, trace_id: str) -> str:
-    """Return the last recovery, reset or hold of a trace, or else its last slot operation. Raises Failure."""
-    for event_type in (EventType.RECOVERY_STARTED, EventType.LEASE_OPENED):
-        async for _, event in session.read_events_newest_first((event_type,)):
-            if event.trace_id == trace_id and event.lease is not None:
+    """Return the last recovery, reset or hold that has handled a trace, or else its last slot operation.
+
+    Raises Failure.
+    """
+    for event_types in (_OPERATION_EVENT_TYPES, (EventType.LEASE_OPENED, EventType.LEASE_CLOSED)):
+        async for _, event in session.read_events_newest_first(event_types):
+            if trace_id in event.trace_ids and event.lease is not None:
                 return event.lease
-    hint = "if it was merged into another, the log line `trace.merged` names that"
-    raise Failure(ExitCode.ABSENT, f"no lease on host {session.host!r} has the trace id {trace_id}; {hint}")
+    raise Failure(
+        ExitCode.ABSENT,
+        f"no lease on host {session.host!r} has the trace id {trace_id}: it is unknown, has expired from the log, "
+        "or belongs to an event that has needed no lease; `holdfast history` lists the events",
+    )
 
 
 async def _find_last_lease_of_device(session: Session, device: str) -> str:

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 from holdfast.shared.client import Session
 from holdfast.shared.command.connection import session_command
 from holdfast.shared.health.remedies import current_remedy_target
-from holdfast.shared.history.lease_log import RELATED_EVENT_WINDOW_S, LeaseLogBuilder, LeaseLogLine, has_lost_start
+from holdfast.shared.history.lease_log import LeaseLogBuilder, LeaseLogLine, has_lost_start
 from holdfast.shared.history.printing import print_event_line, print_timeline, write_chrome_trace
 from holdfast.shared.history.search import LeaseWithEvents, find_lease_record
 from holdfast.shared.history.text import describe_cause, is_verbose_only
@@ -19,7 +19,7 @@ from holdfast.shared.terminal.options import JsonOption, VerboseOption
 from holdfast.shared.terminal.output import format_date_time, print_json, print_line, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
 
-_FOLLOW_LINGER_S: Final = RELATED_EVENT_WINDOW_S  # keep following after the lease ends, for its consequences
+_FOLLOW_LINGER_S: Final = 1.0  # keep following after the lease ends, for its consequences
 
 LeaseOrDevice = Annotated[
     str | None,

@@ -54,7 +54,7 @@ export function notePortOfLease(host, id, port) {
 }
 
 function findLease(host, id) {
-  const ofTrace = listLeases(host).filter((summary) => summary.trace_id === id);
+  const ofTrace = listLeases(host).filter((summary) => summary.trace_id === id || summary.handled.includes(id));
   const found = getLease(host, id) ?? ofTrace.find((summary) => summary.cause !== "slot") ?? ofTrace[0];
   return found ?? { lease: id, event_count: 0 };
 }

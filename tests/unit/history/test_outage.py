@@ -30,8 +30,8 @@ ERROR = build_event(events.ErrorNonfatal, 10.0, lease=None)
     ],
 )
 def test_outage_begins_with_the_first_open_fault(earlier: list[Event], start_s: float) -> None:
-    lease_start = START_TIME + timedelta(seconds=500)
-    assert find_outage_start(earlier, "r-1", lease_start) == START_TIME + timedelta(seconds=start_s)
+    opening = build_event(events.LeaseOpened, 500.0, lease="r-1")
+    assert find_outage_start(earlier, opening) == START_TIME + timedelta(seconds=start_s)
 
 
 def test_surprise_down_follows_the_link_down() -> None:

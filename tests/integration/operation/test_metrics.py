@@ -137,6 +137,8 @@ def errors(events: list[Event]) -> Counter[Labels]:
     """Return the last totals of each function, or the single errors if the events have no totals."""
     found: Counter[Labels] = Counter()
     for event in events:
+        for report in event.data.get("reports", ()) if event.data.get("was_unreadable") else ():
+            found.update((event.service, str(event.port), report["severity"], name) for name in report["names"])
         kind, _, severity = event.what.partition(".")
         if kind != "error" or severity == "ignored":
             continue

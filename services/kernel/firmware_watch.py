@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from holdfast.shared.pcie import Address, Owner, Topology
-from holdfast.shared.recovery import decode_identity, identity_read_ops
+from holdfast.shared.protocol.identity_reads import decode_identity, identity_read_ops
 from holdfast.shared.runtime import BusError
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 

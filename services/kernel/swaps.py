@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Collection
 
 from holdfast.shared.pcie import Address, Function
-from holdfast.shared.recovery import decode_identity, identity_read_ops
+from holdfast.shared.protocol.identity_reads import decode_identity, identity_read_ops
 from holdfast.shared.runtime import BusError, timeouts
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 

@@ -11,7 +11,6 @@ from typing import Final, TypeGuard
 
 import msgspec
 
-from holdfast.shared.config_space.guard import PLACEHOLDER_IDS
 from holdfast.shared.handover.config_loss import (
     ANY_ADDRESS,
     ValidAddresses,
@@ -35,11 +34,9 @@ from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS
 from holdfast.shared.protocol.config_access import read_op, read_op_at, run_operation_groups
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, LayoutChange, Operation, SavedFunction
+from holdfast.shared.protocol.identity_reads import decode_identity, identity_read_ops
 
 _VENDOR_ID_MASK: Final = 0xFFFF  # §7.5.1.1.1: below the Device ID
-_CLASS_CODE_SHIFT: Final = 8  # §7.5.1.1.6: the class code is above the revision
-_REVISION_MASK: Final = 0xFF
-_EXTENDED_ID_MASK: Final = 0xFFFF  # §7.6.3: the id in an extended capability's header
 _DWORD_BYTES: Final = 4
 _BAR_IO: Final = 0x1
 _BRIDGE_BAR_COUNT: Final = 2  # §7.5.1.3: a type 1 header has two
@@ -105,52 +102,6 @@ def vendor_id_read_op(function: Function) -> Operation:
 def is_ready_response(value: RegisterValue) -> TypeGuard[int]:
     """Return whether the result of `vendor_id_read_op` is a response, and not RRS (§2.3.1)."""
     return is_answered(value) and value & _VENDOR_ID_MASK != reg.RRS_VENDOR_ID
-
-
-def is_placeholder_for(function: Function, ids: RegisterValue) -> bool:
-    """Return whether a switch has answered `vendor_id_read_op` in the place of a function that is not ready."""
-    return ids == PLACEHOLDER_IDS != function.identity.device << 16 | function.identity.vendor
-
-
-def identity_read_ops(function: Function) -> tuple[Operation, ...]:
-    """Return the reads that identify a function. `decode_identity` takes their values in this order."""
-    ids = (reg.VENDOR_ID, reg.DEVICE_ID) if function.physical_function is None else ()
-    reads = [read_op(function, register) for register in (*ids, reg.REVISION_AND_CLASS)]
-    if not function.kind.is_bridge:
-        reads.append(read_op(function, reg.SUBSYSTEM))
-    if function.capabilities.serial_number:
-        reads.append(read_op_at(function.address, function.capabilities.serial_number, _DWORD_BYTES))
-        reads.extend(read_op(function, register) for register in reg.SERIAL_NUMBER_REGISTERS)
-    return tuple(reads)
-
-
-def decode_identity(function: Function, values: tuple[RegisterValue, ...]) -> Identity | None:
-    """Decode the results of `identity_read_ops`. Return None if the function did not respond, or responded with RRS.
-
-    A bridge's subsystem ID is in a capability that Holdfast does not read, so the saved value is used. The same goes
-    for the vendor and device ID of a virtual function, which its physical function defines.
-    """
-    assert len(values) == len(identity_read_ops(function))  # a missing value would look like a missing device
-    responses = [value for value in values if is_answered(value)]
-    if len(responses) != len(values):
-        return None
-    if function.physical_function is not None:
-        responses = [function.identity.vendor, function.identity.device, *responses]
-    elif responses[0] == reg.RRS_VENDOR_ID or is_placeholder_for(function, responses[1] << 16 | responses[0]):
-        return None
-    vendor, device, class_and_revision, *rest = responses
-    subsystem = function.identity.subsystem if function.kind.is_bridge else rest.pop(0)
-    serial = None
-    if rest and rest[0] & _EXTENDED_ID_MASK == reg.ExtendedCapabilityId.SERIAL_NUMBER:
-        serial = rest[2] << 32 | rest[1]
-    return Identity(
-        vendor=vendor,
-        device=device,
-        class_code=class_and_revision >> _CLASS_CODE_SHIFT,
-        revision=class_and_revision & _REVISION_MASK,
-        subsystem=subsystem,
-        serial=serial,
-    )
 
 
 def compare_identity(

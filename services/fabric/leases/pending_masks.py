@@ -13,10 +13,9 @@ from holdfast.services.fabric.rules.firmware import owns_error_registers
 from holdfast.shared.pcie import Address, Function, IdentityField, Topology, is_answered
 from holdfast.shared.protocol.config_access import RunOperations, read_op_at, run_in_lockstep, run_operations
 from holdfast.shared.protocol.fabric import Lease, Operation, PendingMask, SavedSlot, Verb
+from holdfast.shared.protocol.identity_reads import decode_identity, identity_read_ops
 from holdfast.shared.recovery import (
-    decode_identity,
     describe_late_unmask,
-    identity_read_ops,
     restore_error_handling_ops,
     restore_reporting_ops,
 )

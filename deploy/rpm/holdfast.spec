@@ -33,10 +33,10 @@ hotplug before a reset and unmasks it after, whichever process dies.
 cp -a %{tree}/. %{buildroot}
 
 %pre
-# If its command is killed, a `--local` hold of a release up to 0.11.0 restores the port with a path that
+# If a selftest or a `--local` hold of a release up to 0.11.0 is killed, its janitor restores the port with a Python that
 # this package deletes.
 if grep -qsz '^JANITOR_PYTHON=/usr/lib/holdfast/bin/python3' /proc/[0-9]*/environ; then
-    echo "A holdfast command with --local is running. Upgrade when it has finished. Nothing was changed." >&2
+    echo "Holdfast is running a selftest, or a command with --local. Upgrade when it has finished. Nothing was changed." >&2
     exit 1
 fi
 # Those releases compiled their bytecode on the host, and listed it for fapolicyd.

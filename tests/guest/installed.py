@@ -47,7 +47,7 @@ def run_slow(guest: Guest, command: str) -> str:
 
 
 def journal(guest: Guest) -> str:
-    return guest.run("journalctl -n 60 -u 'holdfast*' --no-pager")
+    return guest.start("journalctl -n 60 -u 'holdfast*' --no-pager").wait()[1]  # it fails before the first start
 
 
 def show(guest: Guest, unit: str, name: str) -> str:

@@ -71,7 +71,9 @@ def guest(package, old_bytecode, bed):  # noqa: ARG001 - the guest caches direct
 def test_an_upgrade_is_refused_during_a_local_hold(guest, package, old_package, old_bytecode):
     guest.run(f"tar -xf {old_bytecode} -C /")
     debian.install(guest, old_package)
-    previous_package.check_local_hold_stops_upgrade(guest, f"dpkg --no-triggers -i {package}")
+    script = "/usr/libexec/holdfast/bytecode"  # after the refusal, it would compile everything again for minutes
+    upgrade = f"unshare --mount sh -c 'mount --bind /bin/true {script} && dpkg --no-triggers -i {package}'"
+    previous_package.check_local_hold_stops_upgrade(guest, upgrade)
     assert guest.run("dpkg-query --show --showformat='${db:Status-Status}' holdfast") == "installed"
 
 

@@ -208,14 +208,15 @@ class PatchedNatsClient(Client):
         elif (error := closing.exception()) is not None:
             library_log.debug("closing the connection", error=describe_error(error))
 
-    async def _attempt_reconnect(self) -> None:
+    async def _attempt_reconnect(self, *arguments: Any, **options: Any) -> None:
+        """Reconnect. Releases of nats-py after 2.17 pass an argument."""
         self.abort()
         self._pending.clear()
         self._pending_data_size = 0
         self._violations.clear()  # the permissions may change; the new denials arrive before `_on_reconnected`
         # nats-py would wait for the aborted transport without a time limit, and report its error again.
         self._transport = None
-        await super()._attempt_reconnect()
+        await super()._attempt_reconnect(*arguments, **options)
 
     async def _connect_to_server(self, server: Any) -> None:
         self.abort()  # nats-py leaks the socket if the server accepted but did not respond

@@ -35,12 +35,12 @@ def _issue(common_name, issuer, days, *extensions):
     return builder.sign(issuer_key, hashes.SHA256()), key
 
 
-def issue_certificate(directory: Path, days: int = 90) -> Path:
+def issue_certificate(directory: Path, days: int = 90, names=_NAMES) -> Path:
     """Create the directory with ca.pem, server.pem and server-key.pem, and return it."""
     as_ca = x509.BasicConstraints(ca=True, path_length=None), _CA_USAGE
     root = _issue("Example Root", None, 3650, *as_ca)
     intermediate = _issue("Example Issuing CA", root, 1000, *as_ca)
-    server, key = _issue("node1.example.com", intermediate, days, x509.SubjectAlternativeName(_NAMES))
+    server, key = _issue("node1.example.com", intermediate, days, x509.SubjectAlternativeName(names))
     directory.mkdir()
     (directory / "ca.pem").write_bytes(root[0].public_bytes(Encoding.PEM))
     (directory / "server.pem").write_bytes(b"".join(c.public_bytes(Encoding.PEM) for c in (server, intermediate[0])))

@@ -8,12 +8,8 @@ operator.env             the settings with which `holdfast` connects as operator
 server/                  all that nats-server reads: nats.conf and its certificate
 """
 
-import contextlib
 import datetime as dt
-import fcntl
-import os
 import shlex
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -39,18 +35,6 @@ def is_hub_directory(directory: Path) -> bool:
     """Return whether `hub init` has written this directory."""
     with store.os_errors_as_usage_errors(directory):
         return (directory / _STATE_FILE_NAME).exists()
-
-
-@contextlib.contextmanager
-def lock_directory(directory: Path) -> Iterator[None]:
-    """Wait for other commands on this directory. Ansible adds many hosts at once."""
-    with store.os_errors_as_usage_errors(directory):
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
 
 
 def read_hub(directory: Path) -> Hub:

@@ -8,12 +8,14 @@
     page.password                the password of the web UI
     link.json                    the link to a hub, if the host has joined one
 
-Each file is replaced atomically. users.conf is written last, so it never lists a key that does not exist.
+Each file is replaced atomically. users.conf is written last, so it never lists a key that does not exist. A
+command holds `lock_directory` from its first read to its last write.
 """
 
 import codecs
 import contextlib
 import datetime as dt
+import fcntl
 import os
 import secrets
 from collections.abc import Iterable, Iterator
@@ -57,6 +59,7 @@ _TEMP_FILE_PREFIX: Final = ".holdfast-keys-"  # a crash may leave such a file be
 DIRECTORY_MODE: Final = 0o700
 PRIVATE_FILE_MODE: Final = 0o600
 _PASSWORD_BYTES: Final = 12
+_SERVICES_ADDRESS: Final = "127.0.0.1"  # in the default HOLDFAST_NATS_URL
 _FOREIGN_CA_ADVICE: Final = (
     "With your own CA, put its certificate in ca.pem, the server's certificate and any intermediate ones in "
     "server.pem, and the server's key in server-key.pem, all in PEM format"
@@ -112,6 +115,23 @@ class KeyDirectoryContents(msgspec.Struct, frozen=True):
     def public_keys(self) -> dict[str, str]:
         """Return the public key of every user."""
         return {name: public_key(seed) for name, seed in self.seed_by_user.items()}
+
+
+@contextlib.contextmanager
+def lock_directory(directory: Path, *, create: bool = False) -> Iterator[None]:
+    """Wait for other commands on the directory of a host or a hub. The lock is not reentrant. Raises UsageError.
+
+    Otherwise the later write would undo the earlier one (test_concurrent_changes_of_keys_all_take_effect).
+    """
+    with os_errors_as_usage_errors(directory):
+        if create:
+            directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def list_key_files(directory: Path) -> tuple[str, ...]:
@@ -224,13 +244,20 @@ def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
 
 def ensure_keys(directory: Path, host: str) -> Path:
     """Create any keys that a local NATS server and `host` still lack. Return the directory."""
-    existing = read_keys_to_keep(directory, if_missing=True, force=False)
-    write_keys(directory, generate_missing_keys(existing, (host,), (), DEFAULT_VALIDITY_DAYS, dt.datetime.now(dt.UTC)))
+    with lock_directory(directory, create=True):
+        existing = read_keys_to_keep(directory, if_missing=True, force=False)
+        now = dt.datetime.now(dt.UTC)
+        write_keys(directory, generate_missing_keys(existing, (host,), (), DEFAULT_VALIDITY_DAYS, now))
     return directory
 
 
-def read_keys_to_keep(directory: Path, *, if_missing: bool, force: bool) -> KeyDirectoryContents:
-    """Return the existing keys to keep. Raises UsageError if the options allow neither completing nor replacing."""
+def read_keys_to_keep(
+    directory: Path, *, if_missing: bool, force: bool, names: Iterable[str] = ()
+) -> KeyDirectoryContents:
+    """Return the existing keys to keep. Raises UsageError if the options allow neither completing nor replacing.
+
+    `names`: further ones that a certificate from the user's own CA must have.
+    """
     existing_names = list_key_files(directory)
     if not existing_names and (others := list_foreign_files(directory)):
         raise UsageError(f"{directory} is not a key directory: it contains {others[0]}; use an empty or new directory")
@@ -240,7 +267,7 @@ def read_keys_to_keep(directory: Path, *, if_missing: bool, force: bool) -> KeyD
         return KeyDirectoryContents((), {}, None, None, b"", *_read_link(directory))
     existing = read_keys(directory)
     if existing.foreign is not None:
-        if problem := _find_foreign_certificate_problem(directory):
+        if problem := _find_foreign_certificate_problem(directory, (_SERVICES_ADDRESS, *names)):
             raise UsageError(f"{directory}: {problem}; nothing was changed. {_FOREIGN_CA_ADVICE}")
     elif existing.ca is None:
         with os_errors_as_usage_errors(directory):
@@ -253,8 +280,17 @@ def read_keys_to_keep(directory: Path, *, if_missing: bool, force: bool) -> KeyD
     return existing
 
 
-def _find_foreign_certificate_problem(directory: Path) -> str | None:
-    return certificates.find_handshake_problem(*(directory / name for name in _TLS_FILE_NAMES))
+def _find_foreign_certificate_problem(directory: Path, names: Iterable[str] = ()) -> str | None:
+    ca, certificate, key = (directory / name for name in _TLS_FILE_NAMES)
+    if problem := certificates.find_handshake_problem(ca, certificate, key):
+        return problem
+    missing = [name for name in dict.fromkeys(names) if certificates.find_handshake_problem(ca, certificate, key, name)]
+    if not missing:
+        return None
+    return (
+        f"{certificate.name} is from your own CA, and lacks {', '.join(missing)}. Have a new one issued with that as a "
+        f"subject alternative name; the services connect to the IP address {_SERVICES_ADDRESS}"
+    )
 
 
 def _list_certificate_problems(directory: Path, keys: KeyDirectoryContents, now: dt.datetime) -> Iterator[str]:

@@ -1,7 +1,9 @@
 """`holdfast keys init`, `keys list`, `keys add` and `keys revoke`."""
 
+import contextlib
 import datetime as dt
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from shlex import quote
 from typing import Annotated, Final, Literal
@@ -70,15 +72,15 @@ def init_keys(
     _validate_names(host_names, server_names)
     if if_missing and force:
         raise UsageError("--if-missing keeps existing keys and --force replaces them; choose one")
-    if hub_store.is_hub_directory(directory):
-        raise UsageError(f"{directory} belongs to a hub; `holdfast hub init` completes and renews its keys")
-    existing = store.read_keys_to_keep(directory, if_missing=if_missing, force=force)
-    now = dt.datetime.now(dt.UTC)
-    if existing.foreign is not None and (missing := sorted({*server_names} - {*existing.server_names})):
-        raise UsageError(f"--names: server.pem is from your own CA, and lacks {missing[0]}; have a new one issued")
-    server_names = server_names or existing.server_names or DEFAULT_SERVER_NAMES
-    keys = store.generate_missing_keys(existing, host_names or existing.hosts or DEFAULT_HOSTS, server_names, days, now)
-    written = store.write_keys(directory, keys)
+    with store.lock_directory(directory, create=True):
+        if hub_store.is_hub_directory(directory):
+            raise UsageError(f"{directory} belongs to a hub; `holdfast hub init` completes and renews its keys")
+        existing = store.read_keys_to_keep(directory, if_missing=if_missing, force=force, names=server_names)
+        now = dt.datetime.now(dt.UTC)
+        host_names = host_names or existing.hosts or DEFAULT_HOSTS
+        server_names = server_names or existing.server_names or DEFAULT_SERVER_NAMES
+        keys = store.generate_missing_keys(existing, host_names, server_names, days, now)
+        written = store.write_keys(directory, keys)
     if keys.link_problem:
         print_error(keys.link_problem)
     if keys.foreign is not None and (expiry := keys.foreign.not_valid_after_utc) - now < store.MIN_RENEWAL_MARGIN:
@@ -104,20 +106,20 @@ def add_key(
     if hub_store.is_hub_directory(directory):
         hub_keys.add_key(directory, name, _ROLE_BY_ACCESS[may], _parse_comma_list(hosts, "--hosts"))
         return
-    keys = _read_complete_keys(directory)
-    host_names = _parse_comma_list(hosts, "--hosts")
-    if invalid := sorted({*host_names} - {*keys.hosts}):
-        raise UsageError(f"--hosts: {invalid[0]} has no keys here; known hosts: {', '.join(keys.hosts)}")
-    if existing_names := _find_personal_keys(name, keys):
-        raise UsageError(
-            f"{name} has a key: {key_files.get_seed_file_name(existing_names[0])}; "
-            f"`holdfast keys revoke {quote(str(directory))} {name}` revokes it"
-        )
-    try:
-        key = make_personal_key_name(name, _ROLE_BY_ACCESS[may], host_names)
-    except ValueError as error:
-        raise UsageError(str(error)) from error
-    store.write_keys(directory, msgspec.structs.replace(keys, seed_by_user={**keys.seed_by_user, key: new_seed()}))
+    with _lock_complete_keys(directory) as keys:
+        host_names = _parse_comma_list(hosts, "--hosts")
+        if invalid := sorted({*host_names} - {*keys.hosts}):
+            raise UsageError(f"--hosts: {invalid[0]} has no keys here; known hosts: {', '.join(keys.hosts)}")
+        if existing_names := _find_personal_keys(name, keys):
+            raise UsageError(
+                f"{name} has a key: {key_files.get_seed_file_name(existing_names[0])}; "
+                f"`holdfast keys revoke {quote(str(directory))} {name}` revokes it"
+            )
+        try:
+            key = make_personal_key_name(name, _ROLE_BY_ACCESS[may], host_names)
+        except ValueError as error:
+            raise UsageError(str(error)) from error
+        store.write_keys(directory, msgspec.structs.replace(keys, seed_by_user={**keys.seed_by_user, key: new_seed()}))
     print_status(
         f"{directory / key_files.get_seed_file_name(key)} is the key for {name}, who also needs ca.pem. "
         f"To activate it, {_RESTART_ADVICE}"
@@ -136,12 +138,12 @@ def revoke_key(
     if hub_store.is_hub_directory(directory):
         hub_keys.revoke_key(directory, name)
         return
-    keys = _read_complete_keys(directory)
-    if not (revoked := select_keys(name, keys.seed_by_user)):
-        raise UsageError(f"{name} has no key in {directory}; see `holdfast keys list {quote(str(directory))}`")
-    seeds = {key: seed for key, seed in keys.seed_by_user.items() if key not in revoked}
-    replaced = {key: new_seed() for key in revoked if get_key_owner(key) is None}
-    store.write_keys(directory, msgspec.structs.replace(keys, seed_by_user=seeds | replaced))
+    with _lock_complete_keys(directory) as keys:
+        if not (revoked := select_keys(name, keys.seed_by_user)):
+            raise UsageError(f"{name} has no key in {directory}; see `holdfast keys list {quote(str(directory))}`")
+        seeds = {key: seed for key, seed in keys.seed_by_user.items() if key not in revoked}
+        replaced = {key: new_seed() for key in revoked if get_key_owner(key) is None}
+        store.write_keys(directory, msgspec.structs.replace(keys, seed_by_user=seeds | replaced))
     file_name = key_files.get_seed_file_name(revoked[0])
     if replaced:
         print_status(f"{file_name} has a new key. The old one keeps working until you {_RESTART_ALL_ADVICE}")
@@ -158,8 +160,8 @@ def show_keys(directory: DirectoryArgument, as_json: JsonOption = False) -> None
     if hub_store.is_hub_directory(directory):
         hub_keys.show_keys(directory, as_json=as_json)
         return
-    keys = _read_complete_keys(directory)
-    rows = [{"user": name, "public_key": key} for name, key in keys.public_keys().items()]
+    with _lock_complete_keys(directory) as keys:
+        rows = [{"user": name, "public_key": key} for name, key in keys.public_keys().items()]
     assert keys.server_certificate is not None
     expiry = keys.server_certificate.not_valid_after_utc.date().isoformat()
     if as_json:
@@ -176,15 +178,17 @@ def _check_argument_order(directory: Path, name: str) -> None:
         raise UsageError(describe_swapped_values(str(directory), name))
 
 
-def _read_complete_keys(directory: Path) -> store.KeyDirectoryContents:
-    """Read a key directory. Raises UsageError if it is incomplete."""
+@contextlib.contextmanager
+def _lock_complete_keys(directory: Path) -> Iterator[store.KeyDirectoryContents]:
+    """Lock and read a key directory. Raises UsageError if it is incomplete."""
     if not store.list_key_files(directory):
         raise UsageError(f"{directory} has no keys; create them with: holdfast keys init {quote(str(directory))}")
-    keys = store.read_keys(directory)
-    if problems := store.find_key_problems(directory, keys, dt.datetime.now(dt.UTC)):
-        fix = f"holdfast keys init {quote(str(directory))} --if-missing"
-        raise UsageError(f"{directory}: {'; '.join(problems)}. To complete it: {fix}")
-    return keys
+    with store.lock_directory(directory):
+        keys = store.read_keys(directory)
+        if problems := store.find_key_problems(directory, keys, dt.datetime.now(dt.UTC)):
+            fix = f"holdfast keys init {quote(str(directory))} --if-missing"
+            raise UsageError(f"{directory}: {'; '.join(problems)}. To complete it: {fix}")
+        yield keys
 
 
 def _parse_comma_list(text: str | None, option: str) -> tuple[str, ...]:

@@ -77,14 +77,11 @@ def init_hub(
     or a restore. Only --history-gb and --history-days lower a limit, which deletes the events beyond it.
     """
     given = None if servers is None else _parse_servers(servers)
-    is_new = not hub_store.is_hub_directory(directory)
-    if is_new and given is None:
+    if given is None and not hub_store.is_hub_directory(directory):
         raise UsageError("give the name under which hosts reach this hub: holdfast hub init hub.example.com")
-    with store.os_errors_as_usage_errors(directory):
-        directory.mkdir(parents=True, exist_ok=True)
-        if is_new and (other := next((file for file in directory.iterdir() if not file.name.startswith(".")), None)):
-            raise UsageError(f"{directory} is not the directory of a hub: it contains {other.name}; use an empty one")
-    with hub_store.lock_directory(directory):
+    with store.lock_directory(directory, create=True):
+        if is_new := not hub_store.is_hub_directory(directory):
+            _require_empty(directory)
         hub = _make_hub(given or ()) if is_new else hub_store.read_hub(directory)
         if given not in {None, hub.servers}:
             if hub.hosts:
@@ -102,6 +99,12 @@ def init_hub(
     if as_json:
         print_json({"directory": str(directory), "changed": changed})
     print_status(message)
+
+
+def _require_empty(directory: Path) -> None:
+    with store.os_errors_as_usage_errors(directory):
+        if other := next((file for file in directory.iterdir() if not file.name.startswith(".")), None):
+            raise UsageError(f"{directory} is not the directory of a hub: it contains {other.name}; use an empty one")
 
 
 def _make_hub(servers: tuple[HubServer, ...]) -> Hub:
@@ -207,7 +210,7 @@ def add_host(
     Nothing is restarted. In a cluster, run it on every server.
     """
     host = parse_host_name(name)
-    with hub_store.lock_directory(_require_hub(directory)):
+    with store.lock_directory(_require_hub(directory)):
         hub = read_current_hub(directory)
         if replace and host not in hub.hosts:
             raise Failure(ExitCode.ABSENT, f"there is no host {host} to replace; check the name, or omit --replace")
@@ -234,7 +237,7 @@ def revoke_host(name: HostArgument, directory: DirectoryOption = DEFAULT_DIRECTO
     Its history stays on the hub, and the host keeps protecting itself. In a cluster, run it on every server.
     """
     host = parse_host_name(name)
-    with hub_store.lock_directory(_require_hub(directory)):
+    with store.lock_directory(_require_hub(directory)):
         hub = read_current_hub(directory)
         if host not in hub.hosts:
             raise Failure(ExitCode.ABSENT, f"there is no host {host} on this hub; see `holdfast hosts`")

@@ -1,5 +1,6 @@
 """`holdfast join` and `holdfast leave`: link this host's NATS server to a hub, and unlink it."""
 
+import contextlib
 import os
 import re
 import socket
@@ -60,7 +61,7 @@ def join(
         raise Failure(
             ExitCode.POLICY, f"this credential is for {credential.host}, but this host is {own_name}; {advice}"
         )
-    found = store.read_keys(keys)
+    found = _read_keys(keys)
     if found.seed_by_user and found.ca is None and found.foreign is None:
         raise UsageError(
             f"{keys} has no CA key, so it is not that of this host's own NATS server. "
@@ -83,7 +84,7 @@ def join(
     link = HubLink(
         credential=credential, ca_file=str(ca_file), machine=machine.id, hardware=hardware, directory=moved_to
     )
-    changed = _store_link(keys, store.read_keys(keys), link)
+    changed = _store_link(keys, link)
     if not (hardware.uuid or hardware.addresses):
         print_error(_UNIDENTIFIED_WARNING)
     if as_json:
@@ -111,29 +112,38 @@ def _make_first_summary(keys: Path, host: str, hardware: Hardware) -> HostSummar
 
 def leave(keys: KeysOption = DEFAULT_KEYS) -> None:
     """Remove this host's link to its hub. To invalidate the credential too, run `holdfast hub revoke` on the hub."""
-    existing = store.read_keys(keys)
+    existing = _read_keys(keys)
     if existing.link is None and existing.link_problem:
         raise UsageError(existing.link_problem)
     is_due = existing.link is not None or (keys / _PENDING_RESTART_FILE_NAME).exists()
-    has_left = is_due and _store_link(keys, existing, None)
+    has_left = is_due and _store_link(keys, None)
     print_status("this host has left its hub" if has_left else "this host has not joined a hub")
 
 
-def _store_link(keys: Path, existing: store.KeyDirectoryContents, link: HubLink | None) -> bool:
+def _read_keys(keys: Path) -> store.KeyDirectoryContents:
+    """Read a directory that may not exist yet, but not while another command is half done with it."""
+    with store.lock_directory(keys) if store.list_key_files(keys) else contextlib.nullcontext():
+        return store.read_keys(keys)
+
+
+def _store_link(keys: Path, link: HubLink | None) -> bool:
     """Write the link, and restart the server if that is due. Return whether it was.
 
     A marker says that it is, so that the repetition of an interrupted command still restarts the server.
     """
     pending = keys / _PENDING_RESTART_FILE_NAME
     with store.os_errors_as_usage_errors(pending):
-        if link != existing.link:
-            pending.touch()
-        store.write_keys(keys, msgspec.structs.replace(existing, link=link, link_problem=""))
-        if not pending.exists():
-            return False
+        with store.lock_directory(keys):
+            existing = store.read_keys(keys)
+            if link != existing.link:
+                pending.touch()
+            store.write_keys(keys, msgspec.structs.replace(existing, link=link, link_problem=""))
+            if not pending.exists():
+                return False
+        # Without the lock, because the restart runs `keys init`.
         if not (keys == DEFAULT_KEYS and run_systemctl("try-restart", _NATS_UNIT)):
             print_status("restart this host's NATS server, if it is running")
-        pending.unlink()
+        pending.unlink(missing_ok=True)
     return True
 
 

@@ -17,7 +17,7 @@ from .commands import parse_host_name, read_current_hub, write_and_apply
 
 def add_key(directory: Path, person: str, role: User, hosts: tuple[str, ...]) -> None:
     """Create a personal key, which is valid for `hosts`, or for all if that is empty."""
-    with hub_store.lock_directory(directory):
+    with store.lock_directory(directory):
         hub = read_current_hub(directory)
         names = tuple(map(parse_host_name, hosts))
         if unknown := sorted({*names} - {*hub.active_hosts}):
@@ -42,7 +42,7 @@ def revoke_key(directory: Path, name: str) -> None:
 
     The server is updated even if there is none, in case an earlier attempt was interrupted.
     """
-    with hub_store.lock_directory(directory), store.os_errors_as_usage_errors(directory):
+    with store.lock_directory(directory), store.os_errors_as_usage_errors(directory):
         public_keys = hub_store.read_public_keys(directory)
         selected = select_keys(name, public_keys)
         hub = read_current_hub(directory)

@@ -2,8 +2,11 @@
 
 import codecs
 import datetime as dt
+import ipaddress
 import json
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,8 @@ from click.testing import CliRunner, Result
 from cryptography import x509
 
 from holdfast.services.console.app import app
+from holdfast.services.console.commands import keys as commands
+from holdfast.services.console.commands.hub.join import leave
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.keys import certificates, store
 from holdfast.shared.keys.certificates import CertificateWithKey, create_ca
@@ -430,3 +435,53 @@ def test_a_certificate_of_the_users_ca_that_expires_or_lacks_a_name_is_reported(
     shutil.copytree(issue_certificate(tmp_path / "issued", days=5), keys)
     assert "only your own CA can renew it" in run("init", keys, "--if-missing").stderr
     assert "lacks bus.example" in expect_refusal("init", keys, "--if-missing", "--names", "bus.example")
+
+
+@pytest.mark.parametrize("name", ["node1.example.com", "localhost", "127.0.0.1"])
+def test_a_certificate_without_the_address_of_the_services_is_refused(keys: Path, name: str) -> None:
+    before = contents(issue_certificate(keys, names=[x509.DNSName(name)]))
+    assert "lacks 127.0.0.1" in expect_refusal("init", keys, "--if-missing")
+    assert contents(keys) == before
+
+
+def test_a_wildcard_of_the_users_ca_covers_a_name(keys: Path) -> None:
+    issue_certificate(keys, names=[x509.DNSName("*.example.com"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
+    init_keys(keys, "--if-missing", "--names", "bus.example.com")
+
+
+def run_at_once(calls) -> None:
+    barrier = threading.Barrier(len(calls))
+
+    def call(function):
+        barrier.wait()
+        function()
+
+    with ThreadPoolExecutor(len(calls)) as pool:
+        list(pool.map(call, calls))
+
+
+def test_concurrent_changes_of_keys_all_take_effect(keys: Path) -> None:
+    init_keys(keys)
+    for number in range(10):
+        commands.add_key(keys, f"old{number}")
+    revoked = [key for name, key in store.read_keys(keys).public_keys().items() if "old" in name]
+    run_at_once(
+        [
+            *(lambda n=n: commands.add_key(keys, f"new{n}") for n in range(10)),
+            *(lambda n=n: commands.revoke_key(keys, f"old{n}") for n in range(10)),
+            lambda: commands.init_keys(keys, hosts="second", if_missing=True),
+            lambda: store.ensure_keys(keys, "third"),
+            lambda: commands.show_keys(keys, as_json=True),
+            lambda: leave(keys),
+        ]
+    )
+    found, config = store.read_keys(keys), (keys / "users.conf").read_text()
+    assert {name for name in found.seed_by_user if name.startswith("viewer-")} == {f"viewer-new{n}" for n in range(10)}
+    assert (len(revoked), [key for key in revoked if key in config]) == (10, [])
+    assert (found.hosts, config.encode()) == (("lab", "second", "third"), found.render_users_config())
+
+
+def test_concurrent_first_inits_make_one_set_of_keys(keys: Path) -> None:
+    run_at_once([lambda n=n: commands.init_keys(keys, hosts=f"host{n}", if_missing=True) for n in range(6)])
+    found = store.read_keys(keys)
+    assert (len(found.hosts), store.find_key_problems(keys, found, dt.datetime.now(dt.UTC))) == (6, [])

@@ -16,7 +16,7 @@ from holdfast.shared.protocol import ProtocolError
 from holdfast.shared.protocol.fabric import GetTopology, HostTopology
 from holdfast.shared.protocol.hosts import SIMULATOR_MODE_NAME, SUMMARY_INTERVAL_S, HostSummary
 from holdfast.shared.protocol.routes import User
-from holdfast.shared.runtime import Bus, BusError, ReceivedSummary, wall_clock
+from holdfast.shared.runtime import Bus, BusError, InboxState, ReceivedSummary, wall_clock
 from holdfast.shared.settings.target import BusTarget
 
 from ._observation import read_device_problems
@@ -26,6 +26,7 @@ from ._session import Session
 SILENT_AFTER_S: Final = 3 * SUMMARY_INTERVAL_S
 _MAX_PROBLEMS: Final = 5
 _MAX_CLOCK_OFFSET_S: Final = 60.0
+_STALLED_AFTER_S: Final = 180.0  # JetStream retries a source at least every two minutes
 _MAX_CONCURRENT_HOSTS: Final = 16
 _MAX_HOSTS_LISTED: Final = 8  # in an error message
 _HOST_COMPONENT: Final = "host"
@@ -35,7 +36,8 @@ _NEVER_HEARD_REASON: Final = "no summary has arrived: the host has not run `hold
 class HostRow(msgspec.Struct, frozen=True, kw_only=True):
     """One host, as `hosts --json` prints it.
 
-    A field is None if it is not known. `silent_s`: the age of `last_heard`.
+    A field is None if it is not known. `silent_s`: the age of `last_heard`. `share_full`: a hub may delete the oldest
+    events of this host before they expire.
     """
 
     host: str
@@ -46,6 +48,7 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True):
     open_leases: int | None = None
     last_heard: datetime | None = None
     silent_s: float | None = None
+    share_full: bool | None = None
 
 
 async def summarize_host(session: Session, *, reads_registers: bool = True) -> HostSummary:
@@ -97,7 +100,8 @@ async def list_hosts(bus: Bus, names: Sequence[str] = ()) -> tuple[HostRow, ...]
         by_host: dict[str, list[ReceivedSummary]] = {name: [] for name in names}
         for received in await bus.read_summaries():
             by_host.get(received.host, []).append(received)
-        rows = [assess_summaries(name, summaries) for name, summaries in by_host.items()]
+        inboxes = await bus.read_inboxes(names)
+        rows = [assess_inbox(assess_summaries(name, items), inboxes.get(name)) for name, items in by_host.items()]
     else:
         limit = asyncio.Semaphore(_MAX_CONCURRENT_HOSTS)
 
@@ -151,6 +155,21 @@ def assess_summaries(host: str, summaries: Sequence[ReceivedSummary]) -> HostRow
     )
 
 
+def assess_inbox(row: HostRow, inbox: InboxState | None) -> HostRow:
+    """Return the row with a problem if the hub does not get the host's events. No I/O."""
+    if inbox is None:
+        return row
+    row = msgspec.structs.replace(row, share_full=inbox.is_full)
+    if not inbox.exists:
+        reason = "the hub does not fetch the events of this host; run `holdfast hub init` on the hub"
+    elif inbox.lag and inbox.idle_s > _STALLED_AFTER_S:
+        reason = f"{inbox.lag:,} events wait on the host, and the hub stores none; see `journalctl -u holdfast-hub`"
+    else:
+        return row
+    problems = order_problems((*row.problems, Assessment("history", Health.DEGRADED, reason)))
+    return msgspec.structs.replace(row, health=worst_health((row.health, Health.DEGRADED)), problems=problems)
+
+
 def _are_from_two_machines(summaries: Sequence[HostSummary]) -> bool:
     return len({item.installation for item in summaries}) > 1 or len({item.hardware for item in summaries} - {""}) > 1
 
@@ -164,7 +183,8 @@ async def describe_unknown_host(session: Session) -> str:
         if names and session.host not in names:
             listed = list(dict.fromkeys((*difflib.get_close_matches(session.host, names), *names)))[:_MAX_HOSTS_LISTED]
             more = f" and {len(names) - len(listed)} more" if len(names) > len(listed) else ""
-            return (
-                f"there is no host {session.host!r}; use --host with {', '.join(listed)}{more} (see `holdfast hosts`)"
-            )
+            problem = f"there is no host {session.host!r}"
+            if session.bus.statistics().has_limited_key:
+                problem = f"your key does not permit this on host {session.host!r}"
+            return f"{problem}; use --host with {', '.join(listed)}{more} (see `holdfast hosts`)"
     return ""

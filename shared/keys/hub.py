@@ -7,15 +7,20 @@ and no host waits for it.
 
     HOSTS     one user for each host, limited to that host's subjects
     INBOX_…   for each host, a stream with a copy of its events (a source)
-    EVENTS    the history: a stream that copies all inboxes
+    EVENTS    a stream that copies all inboxes, and for each host a history, which copies its events from that stream
+    COMMANDS  passes each command on to HOSTS under a subject with its sender's name
     SUMMARIES a stream with the last summaries
     JOINING   one user for each host, with which `holdfast join` reads that host's last summary, and sends its first
     people    an account for each key, as on a host. Requests go to HOSTS, and reads to EVENTS and SUMMARIES
 
 A source answers flow control with an empty message on any subject that its host names, with no check of permissions.
 That is enough to power off a slot, or to delete any stream of the source's account. So each inbox has an account of its
-own, from which nothing else can be reached. A stream cannot limit its sources separately either. So an inbox takes only
-its host's share of the history, and the rest stays on the host until older events have expired.
+own, from which nothing else can be reached. A stream can limit neither its sources nor its readers separately.
+So each host also has a history of the size of its share, which no other host can fill and no other host's key can read.
+
+Since nats-server 2.15.3, a host's server does not trust the sender's account in a header from the hub. So the import of
+a person's account puts its name into the subject. Hosts of 0.11 listen only to the plain subject, so a command goes to
+both, and the link of a later host refuses the plain one.
 
 The keys of hosts are derived from one secret. Every server of a cluster thus arrives at the same keys when it is given
 the same commands.
@@ -30,7 +35,7 @@ import msgspec
 
 from holdfast.shared.protocol import permissions, subjects
 from holdfast.shared.protocol.permissions import Permissions
-from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, User
+from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, SUBJECTS_WITH_SENDER, User, records_sender
 from holdfast.shared.runtime import new_seed, public_key
 
 from . import link, users
@@ -45,10 +50,11 @@ SUMMARIES_ACCOUNT: Final = "SUMMARIES"
 SYSTEM_ACCOUNT: Final = "SYS"
 NANOSECONDS_PER_DAY: Final = 86_400 * 10**9
 BYTES_PER_GB: Final = 1 << 30
-SHARE_METADATA_KEY: Final = "holdfast_share"  # of the history: the size that the inboxes have got
+SHARE_METADATA_KEY: Final = "holdfast_share"  # of the event stream: the size that each host's streams have got
 _INBOX_PREFIX: Final = "inbox"  # of the subjects of an inbox in the account EVENTS
 _SHARED_FRACTION: Final = 0.9  # an event has longer headers in the history than in its inbox
 _JOINING: Final = "JOINING"
+_COMMANDS: Final = "COMMANDS"  # an account can import one subject twice only from different accounts
 _STREAM_BY_ACCOUNT: Final = {
     EVENTS_ACCOUNT: subjects.EVENT_STREAM_NAME,
     SUMMARIES_ACCOUNT: subjects.SUMMARY_STREAM_NAME,
@@ -178,11 +184,16 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
     summaries = subjects.summary("*")
     last_summaries = f"{_STREAM_READ_API}.{subjects.SUMMARY_STREAM_NAME}.{summaries}"
     ping = subjects.relayed("*", link.PING_SUBJECT)
+    commands = tuple(subjects.with_sender("*", subject) for subject in sorted(SUBJECTS_WITH_SENDER))
     accounts: dict[str, Any] = {
+        _COMMANDS: {
+            "imports": list(_imports("service", HOSTS_ACCOUNT, commands)),
+            "exports": [{"service": subject} for subject in commands],
+        },
         HOSTS_ACCOUNT: {
             "users": [_render_link_user(hub, host) for host in hub.active_hosts],
             "exports": [
-                *({"service": subject} for subject in (*sorted(operator - viewer), *sources)),
+                *({"service": subject} for subject in (*sorted(operator - viewer), *commands, *sources)),
                 *(_export_read(subject, streamed=subject == ping) for subject in sorted(viewer)),
                 *({"stream": subject} for subject in (*events, sourced, summaries)),
             ],
@@ -200,6 +211,7 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
         SYSTEM_ACCOUNT: {"users": [{"nkey": public_key(hub.derive_seed(SYSTEM_ACCOUNT))}]},
     }
     accounts[EVENTS_ACCOUNT]["imports"] = [item for host in hub.active_hosts for item in _list_inbox_imports(host)]
+    accounts[EVENTS_ACCOUNT]["exports"].append(_export_read(subjects.hub_inbox("*"), streamed=False))
     accounts[SUMMARIES_ACCOUNT]["imports"] = [
         item for account in (HOSTS_ACCOUNT, _JOINING) for item in _imports("stream", account, (summaries,))
     ]
@@ -209,9 +221,17 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
             {"service": {"account": HOSTS_ACCOUNT, "subject": name}, "share": name not in viewer}
             for name in sorted(operator | viewer)
         ),
-        *_imports("stream", HOSTS_ACCOUNT, events),
+        _import_as(subjects.hub_history("*"), EVENTS_ACCOUNT, f"{_STREAM_READ_API}.*"),
+        _import_as(subjects.hub_summary("*"), SUMMARIES_ACCOUNT, last_summaries),
+        *_imports("service", EVENTS_ACCOUNT, (subjects.hub_inbox("*"),)),
     ]
-    return accounts | _render_people(people, imports)
+    return accounts | {
+        users.get_account(name, role): _render_person(
+            hub, users.get_account(name, role), people[name], role, hosts, imports
+        )
+        for name, (role, hosts) in users.list_users(permissions.ANY_HOST, people).items()
+        if role in HUMAN_USERS
+    }
 
 
 def _render_inbox_account(hub: Hub, host: str) -> dict[str, Any]:
@@ -226,6 +246,7 @@ def _render_inbox_account(hub: Hub, host: str) -> dict[str, Any]:
         "exports": [
             {"service": f"$JS.API.{link.SOURCE_API}"},
             {"service": _FLOW_CONTROL_SUBJECTS},
+            _export_read(f"{_STREAM_INFO_API}.{inbox_name(host)}", streamed=False),
             {"stream": f"{_INBOX_PREFIX}.{host}.copied.>"},
         ],
     }
@@ -235,12 +256,13 @@ def _list_inbox_imports(host: str) -> Iterator[dict[str, Any]]:
     inbox = inbox_name(host)
     api = {"account": inbox, "subject": f"$JS.API.{link.SOURCE_API}"}
     yield {"service": api, "to": f"{_INBOX_PREFIX}.{host}.API.{link.SOURCE_API}"}
+    yield _import_as(subjects.hub_inbox(host), inbox, f"{_STREAM_INFO_API}.{inbox}")
     yield from _imports("service", inbox, (f"$JS.FC.{inbox}.>", f"$JS.FC.*.*.{inbox}.>"))  # both of NATS's formats
     yield from _imports("stream", inbox, (f"{_INBOX_PREFIX}.{host}.copied.>",))
 
 
 def _render_stream_account(hub: Hub, account: str) -> dict[str, Any]:
-    stream = _STREAM_BY_ACCOUNT[account]
+    stream = "*" if account == EVENTS_ACCOUNT else _STREAM_BY_ACCOUNT[account]
     return {
         "jetstream": "enabled",
         "users": [{"nkey": public_key(hub.derive_seed(account))}],
@@ -251,22 +273,42 @@ def _render_stream_account(hub: Hub, account: str) -> dict[str, Any]:
     }
 
 
-def _render_people(people: Mapping[str, str], host_imports: list[dict[str, Any]]) -> dict[str, Any]:
-    accounts = {}
-    imports = list(host_imports)
-    mappings = {}
-    for account, stream in _STREAM_BY_ACCOUNT.items():
-        for api in (_STREAM_INFO_API, _STREAM_READ_API):
-            local = mappings[f"{api}.{stream}"] = permissions.to_imported_subject(f"{api}.{stream}")
-            imports.append({"service": {"account": account, "subject": f"{api}.{stream}"}, "to": local})
-    for name, (role, hosts) in users.list_users(permissions.ANY_HOST, people).items():
-        if role in HUMAN_USERS:
-            requests = tuple(
-                sorted({*mappings.values(), *(s for host in hosts for s in _list_host_requests(role, host))})
-            )
-            user = users.render_user(people[name], Permissions(requests, (">",), deny_subscribe=requests))
-            accounts[users.get_account(name, role)] = {"users": [user], "imports": imports, "mappings": mappings}
-    return accounts
+def _render_person(
+    hub: Hub, name: str, key: str, role: User, hosts: tuple[str, ...], common_imports: list[dict[str, Any]]
+) -> dict[str, Any]:
+    """Return the account of a key. One that is limited to some hosts cannot read the streams that all hosts share."""
+    joined = hosts
+    permitted = set[str]()
+    if hosts == permissions.ANY_HOST:
+        apis = {
+            f"{api}.{stream}": (account, f"{api}.{stream}")
+            for account, stream in _STREAM_BY_ACCOUNT.items()
+            for api in (_STREAM_INFO_API, _STREAM_READ_API)
+        }
+    else:
+        joined = tuple(host for host in hosts if host in hub.active_hosts)
+        permitted.add(subjects.USER_INFO_SUBJECT)  # from which a client learns those hosts
+        # A client recognises a hub by this reply.
+        own_stream = f"{_STREAM_INFO_API}.{subjects.history_stream(hosts[0])}"
+        apis = {f"{_STREAM_INFO_API}.{subjects.EVENT_STREAM_NAME}": (EVENTS_ACCOUNT, own_stream)}
+    mappings = {subject: permissions.to_imported_subject(subject) for subject in apis}
+    permitted.update(mappings.values(), map(subjects.hub_history, hosts))
+    permitted.update(map(subjects.hub_inbox, joined), map(subjects.hub_summary, joined))
+    permitted.update(subject for host in hosts for subject in _list_host_requests(role, host))
+    events = permissions.build_account_exports().event_subjects
+    imports = [
+        *common_imports,
+        *(_import_as(mappings[subject], *api) for subject, api in apis.items()),
+        *(_import_as(item, _COMMANDS, subjects.with_sender(name, item)) for item in sorted(SUBJECTS_WITH_SENDER)),
+        *_imports("stream", HOSTS_ACCOUNT, tuple(item.replace("*", host, 1) for host in hosts for item in events)),
+    ]
+    requests = tuple(sorted(permitted))
+    user = users.render_user(key, Permissions(requests, (">",), deny_subscribe=requests))
+    return {"users": [user], "imports": imports, "mappings": mappings}
+
+
+def _import_as(local_subject: str, account: str, subject: str) -> dict[str, Any]:
+    return {"service": {"account": account, "subject": subject}, "to": local_subject}
 
 
 def _imports(kind: str, account: str, imported: tuple[str, ...]) -> Iterator[dict[str, Any]]:
@@ -281,6 +323,7 @@ def _export_read(subject: str, *, streamed: bool) -> dict[str, str]:
 
 def _render_link_user(hub: Hub, host: str) -> dict[str, Any]:
     requests = {subject for role in HUMAN_USERS for subject in _list_host_requests(role, host)}
+    requests |= {subjects.with_sender("*", subject) for subject in requests if records_sender(subject)}
     granted = Permissions(
         publish=(f"pcie.{host}.>", f"{_SOURCED_PREFIX}.{host}.>", *_REPLY_SUBJECTS),
         subscribe=(*sorted(requests), f"{subjects.jetstream_api(host)}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS),
@@ -311,19 +354,31 @@ def build_inbox_config(hub: Hub, host: str, first_sequence: int) -> dict[str, An
         # The subject of a sourced message is not checked against the link's permissions.
         "subject_transforms": [{"src": "pcie.*.>", "dest": f"pcie.{host}.>"}],
     }
-    return _build_common_config(hub) | {
-        "name": inbox_name(host),
+    return _build_host_config(hub) | {"name": inbox_name(host), "sources": [source]}
+
+
+def build_history_config(hub: Hub, host: str) -> dict[str, Any]:
+    """Return the configuration of a host's history. A new one copies what the event stream has stored before."""
+    source = {"name": subjects.EVENT_STREAM_NAME, "filter_subject": f"pcie.{host}.>", "opt_start_seq": 1}
+    return _build_host_config(hub) | {
+        "name": subjects.history_stream(host),
+        "metadata": {subjects.HUB_METADATA_KEY: "1"},
         "sources": [source],
+    }
+
+
+def _build_host_config(hub: Hub) -> dict[str, Any]:
+    # A full stream drops its oldest event. One that refused the newest would fetch it again without end.
+    return _build_common_config(hub) | {
         "max_bytes": hub.share_bytes,
         "max_age": hub.history_days * NANOSECONDS_PER_DAY,
-        "discard": "new",
         "deny_delete": True,
         "deny_purge": True,
     }
 
 
 def build_stream_configs(hub: Hub) -> dict[str, dict[str, Any]]:
-    """Return the configuration of the history and of the summaries for the JetStream API, by their accounts."""
+    """Return the configuration of the event stream and of the summaries for the JetStream API, by their accounts."""
     common = _build_common_config(hub)
     sources = [
         {
@@ -336,7 +391,11 @@ def build_stream_configs(hub: Hub) -> dict[str, dict[str, Any]]:
     ]
     events = {
         "name": subjects.EVENT_STREAM_NAME,
-        "metadata": {subjects.HUB_METADATA_KEY: "1", SHARE_METADATA_KEY: str(hub.share_bytes)},
+        "metadata": {
+            subjects.HUB_METADATA_KEY: "1",
+            SHARE_METADATA_KEY: str(hub.share_bytes),
+            subjects.HUB_HOSTS_METADATA_KEY: ",".join(sorted(hub.hosts)),
+        },
         "sources": sources,
         "max_bytes": hub.history_gb * BYTES_PER_GB,
         "max_age": hub.history_days * NANOSECONDS_PER_DAY,

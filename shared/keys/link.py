@@ -6,6 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from holdfast.shared.protocol import permissions, subjects
+from holdfast.shared.protocol.routes import SUBJECTS_WITH_SENDER
 
 from .formats import FORMAT
 
@@ -81,6 +82,8 @@ class HubLink(msgspec.Struct, frozen=True, kw_only=True):
             "nkey": self.credential.link_seed,
             "account": permissions.SERVICES_ACCOUNT,
             "tls": {"ca_file": self.ca_file},
+            # The hub sends each of them twice, and this host takes the copy whose subject names the sender.
+            "deny_imports": sorted(SUBJECTS_WITH_SENDER),
         }
         name = f"holdfast-{self.credential.host}-{fingerprint(self.credential.link_seed.encode())}"
         return {"server_name": name, "leafnodes": {"remotes": [remote]}}

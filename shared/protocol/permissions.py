@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from . import subjects
-from .routes import HUMAN_USERS, ROUTES, SERVICE_USERS, Route, User
+from .routes import HUMAN_USERS, ROUTES, SERVICE_USERS, Route, User, records_sender
 
 # Users that serve exactly one host. The key of any other user may be valid for one host or for all.
 PER_HOST_USERS: Final = frozenset({User.MACHINE, User.FABRIC, User.KERNEL})
@@ -136,7 +136,10 @@ def _publish_subjects(user: User, hosts: tuple[str, ...]) -> Iterator[str]:
 
 def _subscribe_subjects(user: User, hosts: tuple[str, ...]) -> Iterator[str]:
     """Yield the subjects that this user receives. Where a subject names a service, only its own name matches."""
-    return (fill_subject(route, host, user) for route in ROUTES if user in route.receivers for host in hosts)
+    for subject in (fill_subject(route, host, user) for route in ROUTES if user in route.receivers for host in hosts):
+        yield subject
+        if records_sender(subject):
+            yield subjects.with_sender("*", subject)
 
 
 def _reply_subjects(user: User, inboxes: Iterable[tuple[User, str]]) -> Iterator[str]:

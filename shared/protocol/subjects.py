@@ -16,6 +16,7 @@ from .fabric import Role
 EVENT_STREAM_NAME: Final = "PCIE_FACTS"
 SUMMARY_STREAM_NAME: Final = "PCIE_HOSTS"  # only on a hub
 HUB_METADATA_KEY: Final = "holdfast_hub"  # in the metadata of a hub's event stream
+HUB_HOSTS_METADATA_KEY: Final = "holdfast_hosts"  # there too: the hosts that have a history, separated by commas
 KV_BUCKET_NAME: Final = "PCIE"
 KV_SUBJECT_PREFIX: Final = f"$KV.{KV_BUCKET_NAME}."  # the subject of a record is this prefix and its key
 EVENT_CATEGORIES: Final = tuple(dict.fromkeys(event_type.partition(".")[0] for event_type in EventType))
@@ -24,7 +25,9 @@ EVENT_CATEGORIES: Final = tuple(dict.fromkeys(event_type.partition(".")[0] for e
 EVENT_SUBJECTS: Final = tuple(f"pcie.*.*.{event_type}" for event_type in EventType)
 ALL_SLOTS_WILDCARD: Final = "all"  # replaces the port in a request for the status of all slots
 INBOX_PREFIX: Final = "_INBOX"  # the default of the client library
+USER_INFO_SUBJECT: Final = "$SYS.REQ.USER.INFO"  # the server replies with the requester's own permissions
 OPERATORS_ACCOUNT: Final = "PEOPLE"  # the NATS account of the shared operator key
+_SENDER_SEGMENT: Final = "by"
 _URGENT_SEGMENT: Final = "urgent"
 _MATCH_CACHE_SIZE: Final = 16384  # pairs of a pattern and a subject
 _MAX_HOST_NAME_CHARS: Final = 200  # it is also part of the names of key files
@@ -160,6 +163,44 @@ def summary(host: str) -> str:
 def relayed(host: str, subject: str) -> str:
     """Return the name on a hub of a subject that names no host. The host's own server maps it back."""
     return f"pcie.{host}.relay.{subject.removeprefix('$')}"
+
+
+def with_sender(name: str, subject: str) -> str:
+    """Return the subject on which a hub passes a command on to a host. `name` is that of the sender's account."""
+    return f"{_SENDER_SEGMENT}.{name}.{subject}"
+
+
+def split_sender(subject: str) -> tuple[str | None, str]:
+    """Return the arguments of `with_sender`, or None and the subject itself if it names no sender."""
+    if not subject.startswith(f"{_SENDER_SEGMENT}."):
+        return None, subject
+    _, name, rest = subject.split(".", maxsplit=2)
+    return name, rest
+
+
+def is_optional(subject: str) -> bool:
+    """Return whether a subject is a variant of another, which takes its place if the permissions lack it."""
+    return is_urgent(subject) or split_sender(subject)[0] is not None
+
+
+def history_stream(host: str) -> str:
+    """Return the name of the stream in which a hub keeps the events of one host."""
+    return f"HISTORY_{host}"
+
+
+def hub_history(host: str) -> str:
+    """Return the subject on a hub for a direct get from that stream."""
+    return f"holdfast.hub.history.{host if host == '*' else history_stream(host)}"
+
+
+def hub_inbox(host: str) -> str:
+    """Return the subject on a hub for the state of the stream that fetches a host's events."""
+    return f"holdfast.hub.inbox.{host}"
+
+
+def hub_summary(host: str) -> str:
+    """Return the subject on a hub for the last summary of a host."""
+    return f"holdfast.hub.summary.{host}"
 
 
 def jetstream_api(host: str) -> str:

@@ -63,6 +63,7 @@ async def test_a_hub_and_its_host_open_whole(tmp_path, file):
         async with host:
             await host.store_event(4)
             assert await stored_sequences(fleet, "a", 4) == [1, 2, 3, 4]
+            assert await stored_sequences(fleet, "a", 4, "viewer-alice@a") == [1, 2, 3, 4]
         assert (
             '"host":"b"' not in (await fleet.on_hub("hosts", "--json", key="viewer-alice@a", code=ExitCode.FAILED))[0]
         )

@@ -40,6 +40,11 @@ async def hosts(
         if len(rows) > 1:
             counts = Counter(row.health for row in rows)
             print_status(f"{len(rows)} hosts: {', '.join(f'{count} {health}' for health, count in counts.items())}")
+    if full := [row.host for row in rows if row.share_full]:
+        print_status(
+            f"the share of the history is full for {', '.join(full)}, so the hub drops the oldest events early; to "
+            "keep more, raise the limit with `holdfast hub init --history-gb GB`"
+        )
     return ExitCode.OK if {row.health for row in rows} == {Health.HEALTHY} else ExitCode.FAILED
 
 

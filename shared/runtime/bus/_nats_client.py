@@ -31,7 +31,7 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.nuid import NUID
 
-from holdfast.shared.protocol.subjects import is_urgent
+from holdfast.shared.protocol.subjects import is_optional
 from holdfast.shared.runtime import timeouts
 from holdfast.shared.runtime._crashes import report_crash
 from holdfast.shared.runtime._library_log import library_log
@@ -323,8 +323,8 @@ class PatchedNatsClient(Client):
         # Denied subscriptions are few and are looked up later. Requesters can invent any number of reply subjects.
         if verb == _SUBSCRIPTION_VIOLATION_WORD or len(self._violations) < _MAX_LOGGED_VIOLATIONS:
             self._violations.add((verb, subject))
-            if is_urgent(subject):
-                return  # the request is repeated on the normal subject
+            if is_optional(subject):
+                return
             library_log.error("not permitted", what=verb, subject=subject, url=self._redacted_url)
 
     def _log_connection_error(self, error: Exception) -> None:

@@ -7,7 +7,7 @@ deliver nothing for 18 s; this reader is unaffected. Published messages only wak
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from datetime import datetime
 from typing import Final
 
@@ -26,17 +26,15 @@ from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._tasks import wait_for_first
 
 from ._bus import BusError, NoResponders
-from ._nats_backwards import BackwardSearch
-from ._nats_client import SubscriptionGroup, close_subscription
+from ._nats_client import SubscriptionGroup
 from ._nats_errors import translate_errors
-from ._nats_fetch import BatchFetcher, stored_at, stream_sequence
+from ._nats_fetch import stored_at, stream_sequence
+from ._nats_stored import StoredEvents
 from ._nats_streams import StreamManager
 from ._outbox import EncodedEvent
 
 _STORE_TIMEOUT_S: Final = 2.0
 _EVENT_HEADERS: Final = {"Nats-Expected-Stream": subjects.EVENT_STREAM_NAME, "Content-Type": "application/msgpack"}
-# A backward read requests only the patterns that have events, so it can afford more of them than a follower.
-_MAX_BACKWARD_PATTERNS: Final = 128
 # A follower waits a moment after it is woken, so that it fetches a burst of events together. It then polls with
 # backoff, because a message may wake it before the event is stored.
 _COALESCE_DELAY_S: Final = 0.05
@@ -103,6 +101,7 @@ class EventReader:
 
     def __init__(self, streams: StreamManager) -> None:
         self._streams = streams
+        self._stored = StoredEvents(streams)
         self.malformed_count = 0
 
     async def read(self, filters: tuple[str, ...], first: int, *, follow: bool) -> AsyncIterator[Event]:
@@ -112,11 +111,12 @@ class EventReader:
         """
         outages = (BusError,) if follow else ()
         woken = asyncio.Event()
-        wake_subscriptions = await self._subscribe_wakeups(filters, woken) if follow else ()
-        fetcher = BatchFetcher(self._streams, filters)
-        try:
-            stream = await self.read_stream_info()
-            first = first or stream.state.last_seq + 1
+        wake_subscriptions = await self._subscribe_wakeups(filters, woken) if follow else []
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(SubscriptionGroup(self._streams.client, wake_subscriptions).close)
+            stream = await self._stored.read_stream_info()
+            first = first or await self._stored.read_last_sequence(stream) + 1
+            fetcher = await stack.enter_async_context(aclosing(await self._stored.open_fetcher(stream, filters)))
             backoff = Backoff(_MIN_POLL_INTERVAL_S, _MAX_POLL_INTERVAL_S)
             expects_events = False
             while True:
@@ -144,15 +144,11 @@ class EventReader:
                 if woken.is_set():
                     backoff.reset()
                     await asyncio.sleep(_COALESCE_DELAY_S)
-        finally:
-            await fetcher.close()
-            for subscription in wake_subscriptions:
-                await close_subscription(self._streams.client, subscription)
 
     async def _find_resume_position(self, stream: StreamInfo, first: int) -> tuple[StreamInfo, int]:
         """Return the stream and the sequence number to continue at, which is 1 if the stream was recreated."""
         with suppress(BusError):
-            current = await self.read_stream_info()
+            current = await self._stored.read_stream_info()
             if current.created != stream.created:
                 return current, 1
         return stream, first
@@ -171,17 +167,12 @@ class EventReader:
                 return event.at < stored_after
             return False
 
-        fetcher = BatchFetcher(self._streams, filters, max_patterns=_MAX_BACKWARD_PATTERNS)
-        try:
-            state = (await self.read_stream_info()).state
-            sequences = range(max(state.first_seq, 1), state.last_seq + 1 if before is None else before)
-            async for message in BackwardSearch(fetcher, is_too_old).read(sequences):
+        async with aclosing(self._stored.search_backwards(filters, before, is_too_old)) as messages:
+            async for message in messages:
                 if is_too_old(message):
                     return
                 if (event := self._decode_if_matching(message, filters)) is not None:
                     yield stream_sequence(message), event
-        finally:
-            await fetcher.close()
 
     async def _subscribe_wakeups(self, filters: tuple[str, ...], woken: asyncio.Event) -> list[Subscription]:
         async def wake(_message: Msg) -> None:  # nats-py requires a coroutine
@@ -197,11 +188,9 @@ class EventReader:
                 raise
             return subscriptions
 
-    async def read_stream_info(self) -> StreamInfo:
-        """Return the state of the stream."""
-        await self._streams.ensure_exist()
-        with translate_errors(self._streams.client, subjects.EVENT_STREAM_NAME):
-            return await self._streams.jetstream.stream_info(subjects.EVENT_STREAM_NAME)
+    async def read_last_sequence(self) -> int:
+        """Return the sequence number of the last stored event."""
+        return await self._stored.read_last_sequence(await self._stored.read_stream_info())
 
     def _decode_if_matching(self, message: Msg, filters: tuple[str, ...]) -> Event | None:
         assert message.headers is not None

@@ -41,12 +41,12 @@ class BatchFetcher:
         self,
         streams: StreamManager,
         filters: tuple[str, ...],
-        stream: str = subjects.EVENT_STREAM_NAME,
+        subject: str = f"$JS.API.DIRECT.GET.{subjects.EVENT_STREAM_NAME}",
         *,
         max_patterns: int = _MAX_SUBJECT_PATTERNS,
     ) -> None:
         self._streams = streams
-        self._subject = f"$JS.API.DIRECT.GET.{stream}"
+        self._subject = subject
         self._last_sequence_by_pattern = dict.fromkeys(_covering_patterns(filters, max_patterns), inf)
         self._has_fixed_end = False
         self._inbox = ""
@@ -68,8 +68,18 @@ class BatchFetcher:
         return messages, complete_until == inf and len(messages) == len(by_sequence)
 
     async def _read_end(self) -> int:
+        newest = await self.fetch_newest()
+        return 0 if newest is None else stream_sequence(newest)
+
+    async def fetch_newest(self) -> Msg | None:
+        """Return the last message of the stream, whatever its subject."""
         (reply,) = await self._request_all({"last_by_subj": ">"})
-        return stream_sequence(reply[0]) if reply else 0
+        return reply[0] if reply else None
+
+    async def fetch_oldest(self) -> Msg | None:
+        """Return the first message of the stream, whatever its subject."""
+        (reply,) = await self._request_all({"seq": 1, "next_by_subj": ">"})
+        return reply[0] if reply else None
 
     async def fetch_last(self) -> list[Msg]:
         """Return the last message of each pattern from the index, in order. `fetch` may then omit newer ones."""
@@ -85,7 +95,7 @@ class BatchFetcher:
         (reply,) = await self._request_all({"seq": sequence})
         return reply[0] if reply else None
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         """Unsubscribe from the inbox."""
         if self._subscription is not None:
             await close_subscription(self._streams.client, self._subscription)

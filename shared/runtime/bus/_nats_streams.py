@@ -92,6 +92,7 @@ class StreamManager:
         self._stored_subjects: tuple[str, ...] = _ALL_SUBJECTS  # of the event stream
         self.clustered = True  # assumed until known
         self.is_hub = False
+        self.has_limited_key = False  # the hub then describes the history of a host in place of its event stream
 
     async def ensure_exist(self) -> None:
         """Create any missing stream; other services may do so concurrently. Raises BusError, to be retried.
@@ -154,6 +155,7 @@ class StreamManager:
                 info = await self._create_stream(stream)
         if stream == subjects.EVENT_STREAM_NAME:
             self.is_hub = subjects.HUB_METADATA_KEY in (info.config.metadata or {})
+            self.has_limited_key = self.is_hub and info.config.name != stream
             self._stored_subjects = await self._add_missing_subjects(info.config)
             self.clustered = bool(info.cluster and info.cluster.name)
         if self._create_streams:

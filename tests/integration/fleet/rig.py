@@ -70,11 +70,11 @@ def follow_manual(action, directory, backup):
     subprocess.run(("sh", "-c", line.replace("systemctl", "true")), check=True)
 
 
-async def stored_sequences(fleet, host, count):
+async def stored_sequences(fleet, host, count, key="operator"):
     """Wait until the hub has `count` events of a host, and return their sequence numbers."""
 
     async def probe():
-        sequences = [event.seq for event in await fleet.events(host, on_hub=True)]
+        sequences = [event.seq for event in await fleet.events(host, on_hub=True, key=key)]
         return len(sequences) >= count and sequences
 
     return await eventually(probe, f"{count} events of {host}")
@@ -248,8 +248,8 @@ class Fleet:
         out, _ = await self.on_hub("hosts", "--json", code=None)
         return {row["host"]: row for row in map(json.loads, out.splitlines())}
 
-    async def events(self, host, *, on_hub):
-        async with self.connect(host, on_hub=on_hub) as session:
+    async def events(self, host, *, on_hub, key="operator"):
+        async with self.connect(host, on_hub=on_hub, key=key) as session:
             return [event async for event in session.events()]
 
     async def assert_hub_has_every_event_once(self, host, earlier=()):

@@ -10,7 +10,9 @@ import nats.errors
 import pytest
 import pytest_asyncio
 
+from holdfast.services.console.commands.hub import server as admin
 from holdfast.shared.base.errors import ExitCode
+from holdfast.shared.keys import hub_store
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.runtime import wall_clock
@@ -125,6 +127,12 @@ async def recover_and_reset(host):
     assert (await host.reset(CARD, wait_s=30)).exit_code is ExitCode.OK
 
 
+async def delete_inbox(directory, host):
+    hub, ca = hub_store.read_hub(directory), (directory / "ca.pem").read_text()
+    async with admin._connect_member(hub, ca, f"INBOX_{host}") as client:
+        await client.request(f"$JS.API.STREAM.DELETE.INBOX_{host}")
+
+
 async def test_the_credential_of_one_host_cannot_read_forge_or_command_another(fleet, tmp_path):
     async with BareHost(tmp_path / "b", await fleet.add("b")) as b:
         received = []
@@ -182,14 +190,13 @@ async def test_the_credential_of_one_host_cannot_read_forge_or_command_another(f
         async with fleet.connect("a") as viewer:
             assert (await viewer.status()).ports[0].state == "on"
 
-        # It can delete only its own inbox, which takes nothing from the history.
-        for stream in ("PCIE_FACTS", "INBOX_a", "INBOX_b"):
+        # Before nats-server 2.15.3 it can delete its own inbox, which takes nothing from the history.
+        for stream in ("PCIE_FACTS", "HISTORY_a", "HISTORY_b", "INBOX_a", "INBOX_b"):
             await have_the_hub_publish(f"$JS.API.STREAM.DELETE.{stream}")
-
-        async def is_inbox_deleted():
-            return not list(fleet.servers[0].store.glob("jetstream/INBOX_b/streams/INBOX_b"))
-
-        await eventually(is_inbox_deleted, "the deletion")
+        await delete_inbox(fleet.servers[0].directory, "b")
+        row = await heard(fleet, b)
+        assert (row["health"], "run `holdfast hub init`" in row["problems"][0]["reason"]) == ("degraded", True)
+        assert len(list(fleet.servers[0].store.glob("jetstream/*/streams/HISTORY_[ab]"))) == 2
         async with fleet.connect("a") as viewer:
             await viewer.reset(CARD)
         await fleet.assert_hub_has_every_event_once("a")

@@ -12,7 +12,7 @@ from holdfast.shared.keys import hub as layout
 from holdfast.shared.keys import hub_limits, hub_store
 from tests.releases.stored_files import read_files
 
-from .rig import BareHost, Fleet, eventually, follow_manual, free_ports, run, stored_sequences
+from .rig import BareHost, Cable, Fleet, follow_manual, free_ports, run, stored_sequences
 
 pytestmark = pytest.mark.timeout(900)
 RAISED = ("--history-days", 730, "--history-gb", 20)
@@ -133,35 +133,15 @@ async def test_a_cluster_does_not_start_on_the_history_of_a_single_server(tmp_pa
         server.kill()
 
 
-async def test_a_flood_from_one_host_displaces_no_event_of_another_and_waits_on_its_host(tmp_path, monkeypatch):
-    async with Fleet(tmp_path) as fleet:
-        server, credentials = fleet.servers[0], {name: await fleet.add(name) for name in "ab"}
-        hub, ca = hub_store.read_hub(server.directory), (server.directory / "ca.pem").read_text()
-
-        async def limit_history(kilobytes):
-            monkeypatch.setattr(layout, "BYTES_PER_GB", 1024)
-            small = msgspec.structs.replace(hub, history_gb=kilobytes)
-            await admin.apply_configuration(small, ca, {}, requested=["history_gb"])
-
-        async def read_inbox():
-            async with admin._connect_member(hub, ca, "INBOX_b") as client:
-                return await admin._call(client, "$JS.API.STREAM.INFO.INBOX_b")
-
-        async def is_full():
-            return (await read_inbox())["state"]["bytes"] > 44_000
-
-        await limit_history(100)
-        async with BareHost(tmp_path / "a", credentials["a"]) as a, BareHost(tmp_path / "b", credentials["b"]) as b:
-            for host, count in ((a, 3), (b, 30_000)):
-                await host.create_stream()
-                for sequence in range(count):
-                    await host.store_event(sequence)
-                await stored_sequences(fleet, host.credential.host, 3)
-            await eventually(is_full, "a full inbox")
-            await a.store_event(3)
-            assert await stored_sequences(fleet, "a", 4) == [0, 1, 2, 3]
-            copied = await stored_sequences(fleet, "b", (await read_inbox())["state"]["messages"])
-            assert copied == list(range(len(copied)))
-            assert len(copied) < 500
-            await limit_history(100_000)  # the rest is enough to need flow control
-            assert await stored_sequences(fleet, "b", 30_000) == list(range(30_000))
+async def test_a_backlog_that_needs_flow_control_arrives_whole(tmp_path):
+    async with Fleet(tmp_path) as fleet, Cable(fleet.servers[0].port) as cable:
+        credential = cable.reroute(await fleet.add("a"))
+        await run("keys", "add", fleet.servers[0].directory, "ann", "--hosts", "a")
+        cable.connected.clear()
+        async with BareHost(tmp_path / "a", credential) as host:
+            await host.create_stream()
+            for sequence in range(30_000):
+                await host.store_event(sequence)
+            cable.connected.set()
+            for key in ("operator", "viewer-ann@a"):
+                assert await stored_sequences(fleet, "a", 30_000, key) == list(range(30_000))

@@ -4,11 +4,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from holdfast.shared.client._hosts import assess_summaries
+from holdfast.shared.client._hosts import HostRow, assess_inbox, assess_summaries
 from holdfast.shared.health import Assessment, Health
 from holdfast.shared.protocol import ProtocolError, decode, encode, subjects
 from holdfast.shared.protocol.hosts import HostSummary
-from holdfast.shared.runtime import ReceivedSummary
+from holdfast.shared.runtime import InboxState, ReceivedSummary
 from holdfast.shared.settings.target import is_remote_server
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
@@ -60,3 +60,17 @@ def test_a_summary_without_a_time_zone_is_malformed():
     """Its time could not be compared, which would end `hosts` for the whole fleet."""
     with pytest.raises(ProtocolError):
         decode(encode(HostSummary(at=NOW.replace(tzinfo=None), health=Health.HEALTHY)), HostSummary)
+
+
+@pytest.mark.parametrize(
+    ("inbox", "health"),
+    [
+        (None, Health.HEALTHY),
+        (InboxState(is_full=True, idle_s=9e5), Health.HEALTHY),
+        (InboxState(lag=9000, idle_s=1), Health.HEALTHY),
+        (InboxState(lag=1, idle_s=200), Health.DEGRADED),
+        (InboxState(exists=False), Health.DEGRADED),
+    ],
+)
+def test_a_host_whose_events_do_not_arrive_is_degraded(inbox, health):
+    assert assess_inbox(HostRow(host="a", health=Health.HEALTHY, problems=()), inbox).health is health

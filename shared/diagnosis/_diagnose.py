@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.kernel_log import Boot, KernelLog, LogEvent, has_pager_cuts, split_timestamp
+from holdfast.shared.kernel_log import Boot, KernelLog, LogEvent, describe_unread_lines, logged, split_timestamp
 from holdfast.shared.pcie import Address
 
 from ._devices import list_devices
@@ -22,6 +22,7 @@ from ._unrecognised import UNRECOGNISED_KINDS, ReportingScope
 from .kinds import FINDING_KINDS, lowercase_first_letter
 
 _NO_PROBLEMS_SUMMARY: Final = "No PCIe problems found"
+_FLOOD_REASON: Final = "it repeats a message, and most further repetitions were only counted"
 _MAX_EXCERPT_LINES: Final = 300  # a longer log without a banner is taken for a ring buffer that has wrapped
 _STATES_WORST_FIRST: Final = tuple(FunctionState)
 _OUTCOMES_WORST_FIRST: Final = tuple(IncidentOutcome)
@@ -103,7 +104,10 @@ def _diagnose_in_scope(log: KernelLog, scope: ReportingScope, *, needs_silence: 
         devices=devices,
         findings=findings,
         suggested_commands=tuple(_suggest_commands(log, incidents, devices))[:_MAX_SUGGESTED_COMMANDS],
-        skipped_lines=log.broken_lines,
+        skipped_lines=(
+            *log.broken_lines,
+            *(logged.BrokenLine(flood.first_line, _FLOOD_REASON) for flood in log.floods),
+        ),
         has_matches=bool(matches),
         matches=matches,
         functions=tuple(functions),
@@ -215,8 +219,8 @@ def _is_register_dump(log: KernelLog, incidents: list[Incident]) -> bool:
 def _summarise_log(log: KernelLog, incidents: list[Incident]) -> str:
     if problems := [incident for incident in incidents if incident.is_problem]:
         return problems[0].summary + _mention_other_problems(problems)
-    if has_pager_cuts(log.broken_lines):
-        return "A pager has cut lines of the log, so the state is unknown."
+    if unread := describe_unread_lines(log.broken_lines):
+        return f"{unread.capitalize()}, so the state is unknown."
     if _has_whole_boot(log):
         return _NO_PROBLEMS_SUMMARY
     if _is_register_dump(log, incidents):

@@ -90,6 +90,7 @@ class LiveDiagnosis:
         self._reported_kinds_and_devices = set(episode.reported)
         self._last_line_time = episode.last_line_time
         step = tuple(takewhile(lambda entry: entry[0] - lines[0][0] <= _MAX_REQUEST_SPAN_S, lines))
+        step = step[: _MAX_EPISODE_LINES // 2]  # test_a_flood_right_after_a_fault_does_not_displace_it
         for at, line in step:
             self.add_line(line, at)
         findings = self.new_findings()

@@ -62,6 +62,7 @@ MODULE_PREFIX_PATTERN: Final = r"(?P<driver>NVRM|INFO|BERT|EEH|DMAR|AMD-Vi|ACPI|
 _MODULE_LINE_REGEX: Final = re.compile(rf"^(?:\S+ ){{0,4}}?{MODULE_PREFIX_PATTERN} ?(?P<message>.*)$")
 _ADDRESS_PREFIX_REGEX: Final = re.compile(rf"\w {ADDRESS_REGEX}\S*: $")  # as in `ahci 0000:06:00.0: AMD-Vi: `
 HARDWARE_ERROR_PREFIX: Final = "[Hardware Error]"
+_MEANINGLESS_NUMBER_REGEX: Final = re.compile(r"(?<![\w-])(?:0x(?![fF]{8}\b)[0-9a-fA-F]+|[a-f]*\d[0-9a-f]*)\b")
 _MAX_HEADER_CHARS: Final = 200  # before a message: timestamps, host, container
 _MAX_MONTH_CHARS: Final = 12  # before the day: a month's name, or a year and a month
 _HOUR_S: Final = 3600.0
@@ -140,6 +141,11 @@ def wall_clock_seconds(wall: re.Match[str]) -> float:
     day, hours, minutes, seconds = wall.group("day", "hours", "minutes", "seconds")
     seconds_in_month = int(day or 0) * DAY_S + int(hours) * _HOUR_S + int(minutes) * _MINUTE_S
     return seconds_in_month + float((seconds or "0").replace(",", "."))
+
+
+def erase_numbers(message: str) -> str:
+    """Return a message without its counters and values. An errno and a read of all ones stay."""
+    return _MEANINGLESS_NUMBER_REGEX.sub("#", message)
 
 
 def split_prefix(body: str) -> LogLine | None:

@@ -1,11 +1,10 @@
 """Distinguish the lines that a pager has cut from those that merely end with its mark."""
 
-from collections import Counter
 from typing import Final
 
 from holdfast.shared.text.pasted import is_cut_by_pager
 
-_MAX_MARKED_LINES: Final = 1000  # further ones count as cut
+_MAX_LINES_PER_WIDTH: Final = 200
 _COMPARED_CHARS: Final = 8  # a message that repeats has the same end
 
 
@@ -14,8 +13,8 @@ class ScreenEdge:
 
     def __init__(self) -> None:
         self._max_width_by_form = {False: 0, True: 0}  # the text around a pasted log has no timestamps
-        self._marked: dict[int, tuple[bool, int]] = {}  # the form and the width, by line number
-        self._ends: set[tuple[int, str]] = set()
+        self._marked_lines: dict[tuple[bool, int], list[int]] = {}  # the first ones, by their form and width
+        self._ends_by_width: dict[int, set[str]] = {}  # two at most
 
     def add_plain_line(self, text: str) -> None:
         """Record a line that has a timestamp, and ends with neither a space nor a mark."""
@@ -29,16 +28,17 @@ class ScreenEdge:
         if not is_cut_by_pager(text):
             return False
         line = text.rstrip()
-        if len(self._marked) < _MAX_MARKED_LINES:
-            self._marked[number] = is_timed, len(line)
-            self._ends.add((len(line), line[-_COMPARED_CHARS:]))
+        if len(numbers := self._marked_lines.setdefault((is_timed, len(line)), [])) < _MAX_LINES_PER_WIDTH:
+            numbers.append(number)
+        if len(ends := self._ends_by_width.setdefault(len(line), set())) <= 1:
+            ends.add(line[-_COMPARED_CHARS:])
         return True
 
-    def list_whole_lines(self) -> set[int]:
-        """Return the marked lines that are not cut: another is longer, and no other message ends in their column."""
-        message_counts = Counter(width for width, _ in self._ends)
-        return {
+    def list_cut_lines(self) -> list[int]:
+        """Return the marked lines that are cut. One is not if another is longer, and no other ends in its column."""
+        return sorted(
             number
-            for number, (is_timed, width) in self._marked.items()
-            if width < self._max_width_by_form[is_timed] and message_counts[width] == 1
-        }
+            for (is_timed, width), numbers in self._marked_lines.items()
+            if width >= self._max_width_by_form[is_timed] or len(self._ends_by_width[width]) > 1
+            for number in numbers
+        )

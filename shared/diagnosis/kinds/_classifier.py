@@ -30,8 +30,12 @@ from ._wording import (
     PCI_DRIVERS_WITHOUT_ADDRESS,
     SOURCE_CLUE,
     find_source,
+    is_debug_output,
     name_source,
+    reports_cancellation,
     reports_error,
+    reports_no_response,
+    reports_refusal,
 )
 
 _WORD_REGEX: Final = re.compile(r"\w+")
@@ -150,10 +154,12 @@ def _is_explained(context: Iterable[str], event: LogEvent | None) -> bool:
 
 def _select_unrecognised_line(line: LogLine, remark: logged.ClassifiedLine) -> logged.ClassifiedLine | None:
     """Keep each line of a device's driver, whose level is not known yet, and each line that reads like an error."""
-    # A kind of its own keeps such a line from being dropped in a flood of the driver's other errors.
-    is_silent = rate_silence(line.message) is not Silence.NONE
+    silence = rate_silence(line.message)
+    is_silent = silence is not Silence.NONE
     if reports_error(line.message) or (is_silent and line.function and line.driver not in PCI_CORE_PREFIXES):
-        remark = msgspec.structs.replace(remark, kinds=(ContextLineKind.SILENCE,) if is_silent else ())
+        remark = msgspec.structs.replace(
+            remark, kinds=(ContextLineKind.SILENCE,) if is_silent else (), traits=_list_traits(line.message, silence)
+        )
         function = remark.function or _parse_address_in(line.message)
         return msgspec.structs.replace(remark, function=function, is_pcie_evidence=bool(function or line.instance))
     if line.function is not None:
@@ -162,6 +168,18 @@ def _select_unrecognised_line(line: LogLine, remark: logged.ClassifiedLine) -> l
     if line.instance is not None and is_reset_after_fault(line.message):
         return remark  # `check` counts it
     return remark if has_driver_and_name or line.driver in PCI_DRIVERS_WITHOUT_ADDRESS else None
+
+
+def _list_traits(message: str, silence: Silence) -> str:
+    traits = {
+        "e": True,  # an error
+        "s": silence is Silence.STATED,
+        "n": reports_no_response(message),
+        "r": reports_refusal(message),
+        "c": reports_cancellation(message),
+        "d": is_debug_output(message),
+    }
+    return "".join(letter for letter, applies in traits.items() if applies)
 
 
 def _list_matching_pattern_names(line: LogLine) -> list[str]:

@@ -14,7 +14,15 @@ from hypothesis import strategies as st
 from holdfast.services.laboratory.bench.logs import generate_flood, generate_noise
 from holdfast.shared.diagnosis import classify_line, diagnose
 from holdfast.shared.diagnosis.kinds import _classifier, _silence, _wording
-from holdfast.shared.kernel_log import LineParser, _line_parser, compile_clues, parse_log, read_logs, strip_timestamp
+from holdfast.shared.kernel_log import (
+    LineParser,
+    _line_parser,
+    _repeats,
+    compile_clues,
+    parse_log,
+    read_logs,
+    strip_timestamp,
+)
 from holdfast.shared.kernel_log._patterns import _MESSAGE_PATTERNS
 from holdfast.shared.kernel_log._reader import _LogReader
 from holdfast.shared.kernel_log.resets import FAULT_PATTERNS
@@ -191,14 +199,14 @@ def test_the_usual_formats_take_the_short_path(form):
     assert count_calls(_LogReader, "_process_line", text) == 10
 
 
-def test_the_errors_of_a_source_are_all_read_once_it_has_shown_a_pci_address():
+def test_the_errors_of_a_source_are_all_read_although_it_has_shown_no_pci_address():
     errors = [f"xdma:engine_start: transfer {number} failed" for number in range(400)]
 
     def count_events(*lines):
         log = parse_log(as_dmesg(lines), "some.log", classify_line)
         return len(log.events) + sum(flood.dropped_count for flood in log.floods)
 
-    assert count_events(*errors) == _line_parser.MAX_FOREIGN_ERRORS
+    assert count_events(*errors) == 400
     assert count_events("xdma_pci 0000:03:00.0: enabling device (0000 -> 0002)", *errors) == 401
 
 
@@ -221,10 +229,27 @@ ENDLESS_LOGS = {
     "bundle": lambda count: (
         f"Start of NVIDIA bug report\n{'_' * 40}\n/var/log/messages\n" + as_dmesg(f"audit: {n}" for n in range(count))
     ),
+    "bundle with journals": lambda count: (
+        f"Start of NVIDIA bug report\n{'_' * 40}\n/var/log/messages\n"
+        + "".join(
+            title + as_dmesg(f"audit: {n}" for n in range(count))
+            for title in ("", "journalctl -b -0:\n", f"{'_' * 40}\ndmesg:\n")
+        )
+    ),
+    "errors of other subsystems": lambda count: as_dmesg(f"nfs: request {n} failed" for n in range(count)),
     "reports without a heading": lambda count: as_dmesg(["nvme 0000:03:00.0:    [ 0] RxErr"] * count),
     "firmware record without an end": lambda count: as_dmesg(["mce: [Hardware Error]: events logged"] * count),
     "new names": lambda count: as_dmesg(f"veth{n}: Link is Up" for n in range(count)),
 }
+
+
+@given(st.lists(st.sampled_from("abcd")), st.lists(st.sampled_from("abce")))
+def test_a_bundle_drops_the_last_occurrences_that_a_later_section_repeats(earlier, later):
+    with mock.patch.object(_repeats, "_MESSAGES_PER_PARTITION", 4):
+        bitmap = _repeats.find_repeated(earlier, later, len(earlier) + len(later))
+
+    for index, message in enumerate(earlier):
+        assert (bitmap[index // 8] >> index % 8 & 1) == (earlier[index:].count(message) <= later.count(message))
 
 
 @pytest.mark.system

@@ -4,7 +4,7 @@ from typing import Final
 
 from nats.aio.client import ServerVersion
 
-SERVER_UPGRADE_ADVICE: Final = "upgrade nats-server to 2.14.3 or later; until then names are recorded as unverified"
+SERVER_UPGRADE_ADVICE: Final = "upgrade nats-server to 2.15.3 or later; until then names are recorded as unverified"
 # The first patch release of each series in which a client cannot forge Nats-Request-Info (CVE-2026-33223).
 _FIRST_FIXED_PATCH: Final = {(2, 11): 15, (2, 12): 6}
 

@@ -81,7 +81,7 @@ async def test_identities_are_unverified_on_a_server_that_allows_forgery(
     await service.close()
     assert request.requester is not None
     assert request.requester.name == ("alice" if verified else "unverified:alice")
-    assert any("2.14.3" in line.get("advice", "") for line in logged) is not verified
+    assert any("2.15.3" in line.get("advice", "") for line in logged) is not verified
 
 
 async def follow_events(bus: Bus) -> None:

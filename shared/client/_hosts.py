@@ -159,15 +159,18 @@ def assess_inbox(row: HostRow, inbox: InboxState | None) -> HostRow:
     """Return the row with a problem if the hub does not get the host's events. No I/O."""
     if inbox is None:
         return row
-    row = msgspec.structs.replace(row, share_full=inbox.is_full)
-    if not inbox.exists:
+    row = msgspec.structs.replace(row, share_full=None if inbox.error else inbox.is_full)
+    health = Health.UNKNOWN if inbox.error else Health.DEGRADED
+    if inbox.error:
+        reason = f"cannot determine whether the hub fetches its events ({inbox.error}); try again"
+    elif not inbox.exists:
         reason = "the hub does not fetch the events of this host; run `holdfast hub init` on the hub"
     elif inbox.lag and inbox.idle_s > _STALLED_AFTER_S:
         reason = f"{inbox.lag:,} events wait on the host, and the hub stores none; see `journalctl -u holdfast-hub`"
     else:
         return row
-    problems = order_problems((*row.problems, Assessment("history", Health.DEGRADED, reason)))
-    return msgspec.structs.replace(row, health=worst_health((row.health, Health.DEGRADED)), problems=problems)
+    problems = order_problems((*row.problems, Assessment("history", health, reason)))
+    return msgspec.structs.replace(row, health=worst_health((row.health, health)), problems=problems)
 
 
 def _are_from_two_machines(summaries: Sequence[HostSummary]) -> bool:

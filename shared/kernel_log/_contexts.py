@@ -25,11 +25,6 @@ def depends_on_context(event: LogEvent) -> bool:
     return isinstance(event, _CONTEXT_DEPENDENT_TYPES)
 
 
-def is_recent(earlier: LogEvent, event: LogEvent) -> bool:
-    """Return whether one event can be the context of another."""
-    return _classify_age(earlier, event) < len(_AGE_LIMITS_S)
-
-
 def _classify_age(earlier: LogEvent, event: LogEvent) -> int:
     if earlier.at is None or event.at is None:
         return bisect_left(_AGE_LIMITS_IN_LINES, event.line - earlier.line)
@@ -65,5 +60,5 @@ class RecentEvents:
             if (age := _classify_age(earlier, event)) < len(_AGE_LIMITS_S)
         )
         previous = self._previous
-        is_same_call = previous is not None and not _classify_age(previous, event)
-        return ages, _classify_age(first, event), is_same_call and getattr(previous, "traits", "")
+        is_same_call = isinstance(previous, logged.ClassifiedLine) and not _classify_age(previous, event)
+        return ages, _classify_age(first, event), getattr(previous, "traits", None) if is_same_call else None

@@ -39,6 +39,7 @@ class LineClassifier(msgspec.Struct, frozen=True):
     list_clues: Callable[[], Iterable[Clue]]
     error_clue: Clue
     name_driver: Callable[[str], str]
+    pci_drivers: frozenset[str] = frozenset()  # those that may never show an address
 
 
 class ParsedLine(msgspec.Struct, frozen=True):

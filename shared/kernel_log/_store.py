@@ -9,7 +9,7 @@ import msgspec
 from holdfast.shared.pcie import Address
 
 from . import logged
-from ._contexts import RecentEvents, depends_on_context, is_recent
+from ._contexts import RecentEvents, depends_on_context
 from ._log import EventFlood
 from ._log_line import TruncatedLineError, erase_numbers
 from ._report import (
@@ -138,10 +138,10 @@ class EventStore:
         if series.count <= _MAX_EQUAL_EVENTS:
             is_kept = True
             if series.count == 1 and _has_meaning(event):
-                self._keep_context(event)
+                self._keep_context()
         elif depends_on_context(event) and self._is_new_variant(series, event, source_lines):
             is_kept = True
-            self._keep_context(event)
+            self._keep_context()
         else:
             is_kept = self._events_to_keep > 0 and _has_meaning(event)
             self._events_to_keep -= is_kept
@@ -167,15 +167,13 @@ class EventStore:
         if _has_meaning(event):
             self._ends_with_dropped[series] = None
 
-    def _keep_context(self, event: LogEvent) -> None:
-        """Keep the last event of each flood just before this one, and the events just after it."""
+    def _keep_context(self) -> None:
+        """Keep the last event of each flood so far, which together give the state of each function, and the next."""
         self._events_to_keep = _FOLLOWING_EVENTS if self.floods else 0
         for series in tuple(self._ends_with_dropped):
             assert series.flood is not None
-            if is_recent(series.flood.last_event, event):
-                series.flood.dropped_count -= 1
-                self._keep(series, *series.flood.latest.pop())
-        self._ends_with_dropped.clear()
+            series.flood.dropped_count -= 1
+            self._keep(series, *series.flood.latest.pop())
 
     def _is_new_variant(self, series: _Series, event: LogEvent, source_lines: dict[int, str]) -> bool:
         """Record the context and the wording of a repetition, and return whether it is kept for one of them."""
@@ -192,7 +190,8 @@ class EventStore:
         return len(series.contexts) + len(series.wordings) > before
 
     def _note_unread(self, event: LogEvent) -> None:
-        may_be_foreign = isinstance(event, logged.ClassifiedLine) and not event.is_pcie_evidence
+        is_unrecognised = isinstance(event, logged.ClassifiedLine) and not event.has_specific_match
+        may_be_foreign = is_unrecognised and getattr(event, "function", None) is None
         if may_be_foreign and len(self.unread_line_by_driver) < _MAX_UNREAD_DRIVERS:
             self.unread_line_by_driver.setdefault(getattr(event, "driver", ""), event.line)
         elif self.first_unread_line is None:

@@ -132,7 +132,9 @@ def _classify(line: LogLine, event: LogEvent | None) -> logged.ClassifiedLine | 
     return None if is_known or not remark.driver else _select_unrecognised_line(line, remark)
 
 
-classify_line: Final = LineClassifier(_classify, _list_clues, (SOURCE_CLUE, ERROR_CLUE), _name_driver)
+classify_line: Final = LineClassifier(
+    _classify, _list_clues, (SOURCE_CLUE, ERROR_CLUE), _name_driver, PCI_DRIVERS_WITHOUT_ADDRESS
+)
 
 
 def _match_frame(message: str) -> re.Match[str] | None:
@@ -157,9 +159,8 @@ def _select_unrecognised_line(line: LogLine, remark: logged.ClassifiedLine) -> l
     silence = rate_silence(line.message)
     is_silent = silence is not Silence.NONE
     if reports_error(line.message) or (is_silent and line.function and line.driver not in PCI_CORE_PREFIXES):
-        remark = msgspec.structs.replace(
-            remark, kinds=(ContextLineKind.SILENCE,) if is_silent else (), traits=_list_traits(line.message, silence)
-        )
+        kinds = (ContextLineKind.SILENCE,) if is_silent else ()
+        remark = msgspec.structs.replace(remark, kinds=kinds, traits=_list_traits(line.message, silence))
         function = remark.function or _parse_address_in(line.message)
         return msgspec.structs.replace(remark, function=function, is_pcie_evidence=bool(function or line.instance))
     if line.function is not None:

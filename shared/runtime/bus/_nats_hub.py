@@ -14,7 +14,7 @@ from holdfast.shared.protocol import ProtocolError, decode, subjects
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import timeouts
 
-from ._bus import BusError, InboxState, NoResponders, NotPermitted, ReceivedSummary
+from ._bus import BusError, InboxState, ReceivedSummary
 from ._nats_errors import STREAM_NOT_FOUND, translate_errors
 from ._nats_fetch import BatchFetcher, stored_at, stream_sequence
 from ._nats_streams import StreamManager
@@ -82,23 +82,23 @@ async def read_inboxes(streams: StreamManager, hosts: Sequence[str]) -> dict[str
         events = await streams.jetstream.stream_info(subjects.EVENT_STREAM_NAME)
     known = set(await list_hosts_with_history(streams, events))
     limit = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
-    inboxes = {}
 
-    async def read(host: str) -> None:
-        with suppress(NoResponders, NotPermitted):  # the host is revoked
+    async def read(host: str) -> tuple[str, InboxState]:
+        try:
             async with limit:
                 reply = await _request(streams, subjects.hub_inbox(host))
-            inboxes[host] = _to_inbox_state(host, msgspec.json.decode(reply.data, type=_StreamInfo))
+        except BusError as error:
+            return host, InboxState(error=str(error))
+        return host, _to_inbox_state(msgspec.json.decode(reply.data, type=_StreamInfo))
 
-    await asyncio.gather(*(read(host) for host in hosts if host in known))
-    return inboxes
+    return dict(await asyncio.gather(*(read(host) for host in hosts if host in known)))
 
 
-def _to_inbox_state(host: str, info: _StreamInfo) -> InboxState:
+def _to_inbox_state(info: _StreamInfo) -> InboxState:
     if info.error.get("err_code") == STREAM_NOT_FOUND:
         return InboxState(exists=False)
     if info.ts is None or info.state.last_ts is None:
-        raise BusError(f"the hub cannot read the inbox of {host}: {info.error.get('description')}")
+        return InboxState(error=str(info.error.get("description")))
     return InboxState(
         is_full=info.state.bytes > _FULL_FRACTION * info.config.max_bytes,
         lag=sum(source.lag for source in info.sources),

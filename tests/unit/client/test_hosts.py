@@ -70,6 +70,7 @@ def test_a_summary_without_a_time_zone_is_malformed():
         (InboxState(lag=9000, idle_s=1), Health.HEALTHY),
         (InboxState(lag=1, idle_s=200), Health.DEGRADED),
         (InboxState(exists=False), Health.DEGRADED),
+        (InboxState(error="no leader"), Health.UNKNOWN),
     ],
 )
 def test_a_host_whose_events_do_not_arrive_is_degraded(inbox, health):

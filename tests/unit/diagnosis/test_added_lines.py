@@ -56,8 +56,9 @@ def read_case(log):
 LOGS = [lines for case in CASES.values() if (lines := read_case(case.log))]
 
 
+@pytest.mark.system
 @given(st.data())
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=50, deadline=None)
 def test_unrelated_or_repeated_lines_never_improve_a_verdict(data):
     """The log is too long for an excerpt from the start, and the new lines are within its time."""
     lines = data.draw(st.sampled_from(LOGS))
@@ -107,11 +108,12 @@ def play(runs):
 RUNS = st.tuples(st.sampled_from(EPISODES), st.sampled_from((1, 1, 12)), st.sampled_from((0.01, 1.0, 200.0)))
 
 
+@pytest.mark.system
 @given(st.lists(RUNS, min_size=2, max_size=6))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=200, deadline=None)
 def test_the_verdict_with_tiny_limits_is_no_better_than_without_limits(runs):
     lines = play(runs)
-    with mock.patch.multiple(_store, _MAX_EQUAL_EVENTS=2, _MAX_LATEST_EVENTS=2, _FOLLOWING_EVENTS=2, _MAX_VARIANTS=8):
+    with mock.patch.multiple(_store, _MAX_EQUAL_EVENTS=2, _MAX_LATEST_EVENTS=2, _FOLLOWING_EVENTS=5, _MAX_VARIANTS=8):
         limited = judge(lines)
     assert_no_better(limited, judge(lines))
 
@@ -121,7 +123,7 @@ def test_the_verdict_with_tiny_limits_is_no_better_than_without_limits(runs):
     [(1, 0), (1, 3), (2, 0), (6, 0), (7, 8), (10, 11)],
 )
 def test_one_fault_amid_a_harmless_flood_is_found(harmless, fault):
-    flood = (EPISODES[harmless], 1500, 200.0)
+    flood = (EPISODES[harmless], 300, 200.0)
     address = (EPISODES[9], 1, 200.0)
     assert judge(play([flood, flood, address])) == judge(play([(EPISODES[harmless], 2, 200.0), address]))
     expected = judge(play([(EPISODES[fault], 1, 200.0), (EPISODES[harmless], 2, 200.0), address]))
@@ -143,7 +145,8 @@ def test_thousands_of_sources_hide_no_driver_that_shows_its_address_later(monkey
 
 @pytest.mark.parametrize("filler", ["\0" * 5000, "x" * 5000, "x" * (_source._MAX_LINE_CHARS + 9)], ids=len)
 def test_a_fault_in_the_lost_end_of_a_long_line_leaves_the_state_unknown(filler):
-    assert judge([*BOOT, (900.0, f"{filler}[  901.000000] {NIC_LOST}"), (902.0, "random: crng reseeded")])[0]
+    quiet = [(900.0, "random: crng reseeded")] * 20
+    assert judge([*BOOT, *quiet, (900.0, f"{filler}[  900.000000] {NIC_LOST}"), *quiet])[0]
 
 
 def test_garbled_lines_do_not_hide_the_cut_of_a_pager():

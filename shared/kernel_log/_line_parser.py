@@ -92,8 +92,8 @@ class LineParser:
         )
 
     def may_matter(self, text: str) -> bool:
-        """Return False if no message in a text can give an event."""
-        return self._may_have_clue(text)
+        """Return whether a piece of a line may have a known message, an address or an error."""
+        return self._may_be_relevant(text) or self._may_be_error(f"source: {text}")
 
 
 def _add_to_cache[K](entries: dict[K, ParsedLine], key: K, parsed: ParsedLine) -> ParsedLine:

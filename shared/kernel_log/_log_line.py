@@ -62,7 +62,10 @@ MODULE_PREFIX_PATTERN: Final = r"(?P<driver>NVRM|INFO|BERT|EEH|DMAR|AMD-Vi|ACPI|
 _MODULE_LINE_REGEX: Final = re.compile(rf"^(?:\S+ ){{0,4}}?{MODULE_PREFIX_PATTERN} ?(?P<message>.*)$")
 _ADDRESS_PREFIX_REGEX: Final = re.compile(rf"\w {ADDRESS_REGEX}\S*: $")  # as in `ahci 0000:06:00.0: AMD-Vi: `
 HARDWARE_ERROR_PREFIX: Final = "[Hardware Error]"
-_MEANINGLESS_NUMBER_REGEX: Final = re.compile(r"(?<![\w-])(?:0x(?![fF]{8}\b)[0-9a-fA-F]+|[a-f]*\d[0-9a-f]*)\b")
+_MEANINGLESS_NUMBER_REGEX: Final = re.compile(
+    r"(?<![\w-])(?:0x(?![fF]{8}\b)[0-9a-fA-F]+|[a-f]*\d[0-9a-f]*|(?!f{8}\b)[a-f]{6,})\b"
+    r"|(?<=[a-z])\d(?:\d*|[0-9a-f]{3,})\b"  # the end of a name, as in fs12 or veth3fa0
+)
 _MAX_HEADER_CHARS: Final = 200  # before a message: timestamps, host, container
 _MAX_MONTH_CHARS: Final = 12  # before the day: a month's name, or a year and a month
 _HOUR_S: Final = 3600.0

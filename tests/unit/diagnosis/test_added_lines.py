@@ -57,6 +57,7 @@ LOGS = [lines for case in CASES.values() if (lines := read_case(case.log))]
 
 
 @pytest.mark.system
+@pytest.mark.timeout(900)
 @given(st.data())
 @settings(max_examples=50, deadline=None)
 def test_unrelated_or_repeated_lines_never_improve_a_verdict(data):
@@ -109,6 +110,7 @@ RUNS = st.tuples(st.sampled_from(EPISODES), st.sampled_from((1, 1, 12)), st.samp
 
 
 @pytest.mark.system
+@pytest.mark.timeout(900)
 @given(st.lists(RUNS, min_size=2, max_size=6))
 @settings(max_examples=200, deadline=None)
 def test_the_verdict_with_tiny_limits_is_no_better_than_without_limits(runs):

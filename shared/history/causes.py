@@ -1,14 +1,14 @@
 """Decide whether two events have one cause. No I/O.
 
 Their trace ids say so. The clock decides only if no cause was recorded: events before 0.11.0 and corrected errors have
-no id, and Linux names no cause, so the ids of the kernel service are themselves inferred.
+no id, and the ids of 0.11.0 and of the kernel service were themselves inferred from the time.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import timedelta
 from typing import Final
 
-from holdfast.shared.protocol.events import Event
+from holdfast.shared.protocol.events import Event, LeaseOpened
 from holdfast.shared.protocol.routes import User
 
 # The longest times between two such events that count as related.
@@ -27,6 +27,12 @@ def share_cause(event: Event, other: Event, otherwise_within: timedelta, handled
     return (
         not (has_recorded_cause(event) and has_recorded_cause(other)) and abs(event.at - other.at) <= otherwise_within
     )
+
+
+def knows_cause(lease_events: Sequence[Event]) -> bool:
+    """Return whether a lease has recorded its cause. A reset inside a hold has no lease of its own to say so."""
+    opened = next(filter(None, (event.read(LeaseOpened) for event in lease_events)), None)
+    return has_recorded_cause(lease_events[0]) and (opened is None or opened.knows_cause)
 
 
 def has_recorded_cause(event: Event) -> bool:

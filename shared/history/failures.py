@@ -76,7 +76,7 @@ def _was_requested(newest_first: Iterable[Event]) -> bool:
 
     In mode protect, hotplug publishes the request, and the kernel service then publishes pciehp's change of the slot.
     """
-    for event in takewhile(lambda event: event.what is not EventType.DEVICE_ADDED, newest_first):
+    for event in newest_first:
         if (change := event.read(SlotChanged)) is None:
             continue
         if change.to in {SlotState.POWER_ON, SlotState.ON}:  # an earlier request was cancelled, or for another card

@@ -1,11 +1,12 @@
 """Select the events that belong to one lease, and turn them into the lines of its log. No I/O."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.error_recoveries import ERROR_CAUSES
 from holdfast.shared.protocol.events import (
@@ -20,7 +21,7 @@ from holdfast.shared.protocol.events import (
 )
 from holdfast.shared.protocol.fabric import Verdict
 
-from .causes import AROUND_LEASE, has_recorded_cause, share_cause
+from .causes import AROUND_LEASE, has_recorded_cause, knows_cause, share_cause
 from .chronology import SentenceBuilder, order_events
 from .outage import FAULT_EVENT_TYPES, INHERITED_EVENT_TYPES, find_final_verdicts, find_outage_start, list_results
 from .text import EVENT_FORMATS, CauseOrConsequence, get_event_reason
@@ -69,7 +70,7 @@ class LeaseFootprint(NamedTuple):
     trace_ids: frozenset[str]
     first: Event
     last: Event
-    outage_start: datetime  # of the fault that the lease recovers from; without one, the time of `first`
+    outage_starts: Mapping[Address, datetime]  # by port: of the first fault that the lease recovers from
     earlier_results: Sequence[Event] = ()
     next_start: datetime | None = None  # of another fault or lease
 
@@ -80,13 +81,19 @@ class LeaseFootprint(NamedTuple):
         for event in lease_events:
             functions = getattr(event.read(EVENT_DATA_CLASSES[event.what]), "functions", ())
             addresses.update(map(str, (event.port, *functions)))
+        is_known = knows_cause(lease_events)
+        if not is_known:
+            lease_events = [msgspec.structs.replace(event, trace_id=None) for event in lease_events]
         first = min(lease_events, key=lambda event: event.at)
         last = max(lease_events, key=lambda event: event.at)
         nearby = [event for event in others if str(event.port) in addresses]
-        outage_start = first.at
+        outage_starts = {}
         if (opening := find_error_recovery_start(lease_events)) is not None and opening.lease is not None:
-            first_own = msgspec.structs.replace(opening, at=first.at)
-            outage_start = find_outage_start((item for item in nearby if item.port == opening.port), first_own)
+            # A recovery also clears the errors below its port. On real hardware, its result cannot name those.
+            ports = {event.port for event in nearby if is_known and event.what in FAULT_EVENT_TYPES}
+            opening = msgspec.structs.replace(opening, at=first.at)
+            for port in (opening.port, *ports):
+                outage_starts[port] = find_outage_start((item for item in nearby if item.port == port), opening)
         own = (event for event in lease_events if event.what is not EventType.LEASE_REFUSED)  # that has the request's
         starts = (event.at for event in nearby if event.at > last.at and event.what in _STARTS)
         return cls(
@@ -94,10 +101,15 @@ class LeaseFootprint(NamedTuple):
             frozenset[str]().union(*(event.trace_ids for event in own)),
             first,
             last,
-            outage_start,
+            outage_starts,
             list_results((event for event in nearby if event.at < first.at), first.lease),
             min(starts, default=None),
         )
+
+    @property
+    def outage_start(self) -> datetime:
+        """The time of the fault at the lease's own port; without one, that of its first event."""
+        return next(iter(self.outage_starts.values()), self.first.at)
 
     def includes(self, event: Event) -> bool:
         """Return whether an event that does not name this lease belongs to it."""
@@ -117,7 +129,7 @@ class LeaseFootprint(NamedTuple):
         )
 
     def _is_cause(self, event: Event) -> bool:
-        if event.at >= self.outage_start:
+        if event.at >= min(self.outage_start, self.outage_starts.get(event.port, self.first.at)):
             return True
         if event.trace_id in self.trace_ids:
             return not any(item.at >= event.at and event.trace_id in item.trace_ids for item in self.earlier_results)

@@ -277,3 +277,17 @@ async def test_an_error_keeps_its_id_through_a_restart_of_the_fabric(tmp_path):
         names = {"containment.entered", "error.fatal", "recovery.closed"}
         assert len({(event.port, event.trace_id) for event in bench.events(since=since) if event.what in names}) == 2
         check_failures(bench.events())
+
+
+async def test_a_recovery_covers_an_error_below_it_without_an_injected_id(tmp_path):
+    async with make_bench(TOPOLOGY, tmp_path) as bench:
+        bench.stack.simulated_host.machine.injector.on_fault = lambda *_: None
+        bench.kill("coordinator")
+        await bench.inject("error", DRIVE, names=["CmpltTO"])
+        await asyncio.sleep(5)
+        await bench.inject("dpc", ROOT)
+        await asyncio.sleep(5)
+        await bench.restart("coordinator")
+        await asyncio.sleep(30)
+        assert bench.events("error.nonfatal")
+        check_failures(bench.events())

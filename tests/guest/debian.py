@@ -92,9 +92,9 @@ def prepare(guest: Guest) -> None:
     )
 
 
-def start(guest: Guest, mode: Mode) -> None:
-    """Start the installed services in this mode. Mode protect also protects the drives."""
-    if mode is Mode.PROTECT:
+def start(guest: Guest, mode: Mode, *, overrides_drives: bool = True) -> None:
+    """Start the installed services in this mode. `overrides_drives`: mode protect also protects the drives."""
+    if mode is Mode.PROTECT and overrides_drives:
         guest.run("sed -i 's/^#HOLDFAST_OVERRIDE=.*/HOLDFAST_OVERRIDE=all=drive/' /etc/holdfast/holdfast.conf")
     guest.run(f"sed -i 's/^HOLDFAST_MODE=.*/HOLDFAST_MODE={mode}/' /etc/holdfast/holdfast.conf")
     guest.run("systemctl --no-block start holdfast.target")

@@ -55,10 +55,10 @@ def show(guest: Guest, unit: str, name: str) -> str:
     return guest.run(f"systemctl show --property {name} --value {unit}")
 
 
-def start_protecting(guest: Guest) -> None:
+def start_protecting(guest: Guest, *, overrides_drives: bool = True) -> None:
     """Start the services in mode protect, with heartbeat timeouts that an emulated CPU can meet."""
     guest.run(f"printf 'HOLDFAST_ALLOWED_S=40\\nHOLDFAST_OWNER_S=40\\n' >> {SETTINGS}")
-    debian.start(guest, Mode.PROTECT)
+    debian.start(guest, Mode.PROTECT, overrides_drives=overrides_drives)
     run_slow(guest, "systemctl enable --now holdfast.target")
 
 

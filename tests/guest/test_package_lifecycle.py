@@ -82,7 +82,7 @@ def test_an_upgrade_and_a_rollback_keep_changed_settings_and_an_open_hold(guest,
         guest.run(f"tar -xf {old_bytecode} -C /")
         debian.install(guest, old_package)
     guest.run("sed -i '1i max_connections: 500' /etc/holdfast/nats.conf")
-    installed.start_protecting(guest)
+    installed.start_protecting(guest, overrides_drives=False)  # the previous release refuses that override
     configuration = guest.run(CONFIGURATION)
     for following in (package, old_package):
         tool = HeldTool(guest, Card.NIC.port, Card.NIC.function)
@@ -98,7 +98,7 @@ def test_an_upgrade_and_a_rollback_keep_changed_settings_and_an_open_hold(guest,
         previous_package.check_one_layout(guest, is_previous=following is old_package)
         if __version__ != previous_package.VERSION:  # the watchdog of the same release stays
             guest.eventually(lambda old=watchdog: guest.run(WATCHDOG) not in {old, ""}, "the new watchdog")
-        guest.eventually(lambda: not guest.pciehp_ports(), "the protection of the slots")
+        guest.eventually(lambda: Card.NIC.port not in guest.pciehp_ports(), "the protection of the slot")
         run_slow(guest, f"holdfast hold {Card.NIC.function} --drivers unbind --wait 60 -- true")
 
 

@@ -61,6 +61,7 @@ _FABRICS_LINE_REGEX: Final = re.compile(
 )
 # Only the PCI transport logs these. The name of a drive that has died may go to a remote controller.
 _DRIVE_LINE_REGEX: Final = re.compile(r"controller is down|Disabling device after|Removing after probe failure")
+_MAX_NEXT_LINE_DELAY_S: Final = 15.0  # in a quiet log, the next line may be about something else
 _MAX_UNWIND_S: Final = 0.1  # each caller of a function that failed may log an error of its own
 
 
@@ -240,7 +241,8 @@ def _lacks_reason(event: logged.ClassifiedLine) -> bool:
 
 
 def _is_same_burst(first: LogEvent, event: LogEvent) -> bool:
-    return event.line - first.line <= 1 or logged.is_within(first, event, _MAX_UNWIND_S)
+    is_next_line = event.line - first.line <= 1 and follows_closely(first, event, _MAX_NEXT_LINE_DELAY_S)
+    return is_next_line or logged.is_within(first, event, _MAX_UNWIND_S)
 
 
 def _is_explanation(event: LogEvent) -> bool:

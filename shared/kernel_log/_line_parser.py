@@ -1,10 +1,11 @@
 """Parse a log line without its timestamp.
 
 Most lines of a long log are irrelevant, and a prefilter rejects those by what a relevant line must contain. An error
-flood repeats the same relevant lines, which are cached. So are the errors of other subsystems, whatever their numbers.
+flood repeats the same relevant lines, which are cached.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Final
@@ -14,12 +15,13 @@ import msgspec
 from holdfast.shared.pcie import Address
 
 from ._interfaces import InterfaceDeclaration, parse_declaration
-from ._log_line import ADDRESS_CLUES, PROGRAM_TAG_REGEX, LogLine, TruncatedLineError, erase_numbers, split_prefix
+from ._log_line import ADDRESS_CLUES, PROGRAM_TAG_REGEX, LogLine, TruncatedLineError, split_prefix
 from ._patterns import list_message_clues, match_event, match_shortened_event
 from ._plain_line import UNUSUAL_BODY_CLUES
 from ._prefilter import Clue, compile_clues
 from .logged import ClassifiedLine, FirmwareField, LogEvent
 
+MAX_FOREIGN_ERRORS: Final = 300  # of each source; an excerpt has no more lines than that
 _MAX_CACHE_ENTRIES: Final = 8192
 # A line that matches is reported if it cannot be parsed.
 _PCIE_PREFIX_REGEX: Final = re.compile(r"\b(?:pcieport|pciehp|aer) \S*:|\bAER: ")
@@ -68,39 +70,51 @@ class LineParser:
             classifier
         )
         self._parsed_line_by_body: dict[str, ParsedLine] = {}
-        self._parsed_error_by_wording: dict[tuple[str, str, bool], ParsedLine] = {}
+        self._pci_drivers: set[str] = set()
+        self._error_count_by_source: Counter[str] = Counter()
+        self._skipped_sources: set[str] = set()
 
-    def parse(self, body: str) -> ParsedLine:
-        """Parse a line."""
+    @property
+    def has_skipped_pci_driver(self) -> bool:
+        """Whether errors were skipped whose source has shown a PCI address later."""
+        return not self._skipped_sources.isdisjoint(self._pci_drivers)
+
+    def may_matter(self, text: str) -> bool:
+        """Return whether a piece of a line may have a known message, an address or an error."""
+        return self._may_be_relevant(text) or self._may_be_error(f"source: {text}")
+
+    def parse(self, body: str, *, may_skip_foreign_error: bool = False) -> ParsedLine:
+        """Parse a line. With the option, skip the further errors of a source that has shown no PCI address so far."""
         parsed = self._parsed_line_by_body.get(body)
         if parsed is not None:
             return parsed
         if not self._may_have_clue(body):  # most lines need only this search
             return REJECTED_PLAIN_LINE
         is_plain = not self._may_be_unusual(body)
-        if self._may_be_relevant(body):
-            return _add_to_cache(
-                self._parsed_line_by_body, body, parse_unfiltered(body, self._classifier, is_plain=is_plain)
-            )
-        if not self._may_be_error(body):
+        if not self._may_be_relevant(body) and (
+            not self._may_be_error(body) or (may_skip_foreign_error and self._is_surplus_error(body))
+        ):
             return REJECTED_PLAIN_LINE if is_plain else _REJECTED_LINE
-        # None of these is skipped, because a later line may show that their source is a PCI driver.
-        source, _, message = body.partition(":")
-        wording = source, erase_numbers(message), is_plain
-        return self._parsed_error_by_wording.get(wording) or _add_to_cache(
-            self._parsed_error_by_wording, wording, parse_unfiltered(body, self._classifier, is_plain=is_plain)
-        )
+        parsed = parse_unfiltered(body, self._classifier, is_plain=is_plain)
+        if parsed.mention is not None and self._classifier is not None:
+            self._pci_drivers.add(self._classifier.name_driver(f"{parsed.mention[1]}:"))
+        if len(self._parsed_line_by_body) >= _MAX_CACHE_ENTRIES:
+            self._parsed_line_by_body.clear()
+        self._parsed_line_by_body[body] = parsed
+        return parsed
 
-    def may_matter(self, text: str) -> bool:
-        """Return whether a piece of a line may have a known message, an address or an error."""
-        return self._may_be_relevant(text) or self._may_be_error(f"source: {text}")
-
-
-def _add_to_cache[K](entries: dict[K, ParsedLine], key: K, parsed: ParsedLine) -> ParsedLine:
-    if len(entries) >= _MAX_CACHE_ENTRIES:
-        entries.clear()
-    entries[key] = parsed
-    return parsed
+    def _is_surplus_error(self, body: str) -> bool:
+        """Count an error, and return whether enough of them have been read from a source that is no PCI driver."""
+        assert self._classifier is not None
+        source = self._classifier.name_driver(body)
+        counts = self._error_count_by_source
+        if len(counts) >= _MAX_CACHE_ENTRIES:
+            counts.clear()
+        counts[source] += 1
+        if counts[source] <= MAX_FOREIGN_ERRORS or source in self._pci_drivers:
+            return False
+        self._skipped_sources.add(source)
+        return True
 
 
 @cache

@@ -2,6 +2,7 @@
 
 import io
 import re
+import tarfile
 from unittest import mock
 
 import pytest
@@ -131,6 +132,18 @@ def test_one_fault_amid_a_harmless_flood_is_found(harmless, fault):
     expected = judge(play([(EPISODES[fault], 1, 200.0), (EPISODES[harmless], 2, 200.0), address]))
     assert expected[0]
     assert_no_better(judge(play([flood, (EPISODES[fault], 1, 200.0), flood, address])), expected)
+
+
+def test_a_second_pass_reads_each_log_of_an_archive_once():
+    late_address = play([(EPISODES[7], 400, 200.0), (EPISODES[8], 1, 200.0), (EPISODES[9], 1, 200.0)])
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+        for number, lines in enumerate((BOOT, late_address, BOOT, late_address)):
+            member, content = tarfile.TarInfo(f"{number}.log"), render(lines).encode()
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+    logs = read_logs(io.BytesIO(packed.getvalue()), "some.tar.gz", classify_line)
+    assert [diagnose(log).summary == FINE for log in logs] == [True, False, True, False]
 
 
 def test_a_healthy_flood_is_fine_and_its_skipped_lines_are_reported():

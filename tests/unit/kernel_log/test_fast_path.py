@@ -199,14 +199,15 @@ def test_the_usual_formats_take_the_short_path(form):
     assert count_calls(_LogReader, "_process_line", text) == 10
 
 
-def test_the_errors_of_a_source_are_all_read_although_it_has_shown_no_pci_address():
+def test_the_errors_of_a_source_are_all_read_if_it_shows_a_pci_address():
     errors = [f"xdma:engine_start: transfer {number} failed" for number in range(400)]
 
     def count_events(*lines):
         log = parse_log(as_dmesg(lines), "some.log", classify_line)
         return len(log.events) + sum(flood.dropped_count for flood in log.floods)
 
-    assert count_events(*errors) == 400
+    assert count_events(*errors) == _line_parser.MAX_FOREIGN_ERRORS
+    assert count_events(*errors, "xdma_pci 0000:03:00.0: enabling device (0000 -> 0002)") == 401
     assert count_events("xdma_pci 0000:03:00.0: enabling device (0000 -> 0002)", *errors) == 401
 
 
@@ -253,6 +254,7 @@ def test_a_bundle_drops_the_last_occurrences_that_a_later_section_repeats(earlie
 
 
 @pytest.mark.system
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", ENDLESS_LOGS)
 def test_memory_does_not_grow_with_the_log(kind):
     def measure_peak(count):

@@ -75,9 +75,7 @@ class EventStore:
                 self._finish_report(event.function)
                 self._report_parts_by_function[event.function] = [part]
         elif isinstance(event, logged.FirmwareField):
-            if is_record_start(event) or len(self._firmware_record) >= _MAX_REPORT_LINES:
-                self._finish_firmware_record()
-            self._firmware_record.append(part)
+            self._add_firmware_field(event, part)
         else:
             self._store(part.place(), {part.line: part.raw})
 
@@ -98,6 +96,16 @@ class EventStore:
             self._finish_report(function)
         self._finish_firmware_record()
         self.floods = [flood for flood in self.floods if flood.dropped_count]
+
+    def _add_firmware_field(self, field: logged.FirmwareField, part: ReportPart) -> None:
+        record = self._firmware_record
+        if is_record_start(field):
+            self._finish_firmware_record()
+        elif record and record[-1].event == field:
+            return  # repetitions would push the rest of the record over its limit
+        elif len(record) >= _MAX_REPORT_LINES:
+            self._finish_firmware_record()
+        self._firmware_record.append(part)
 
     def _add_report_detail(self, function: Address, part: ReportPart) -> None:
         parts = self._report_parts_by_function.get(function)

@@ -146,6 +146,14 @@ def test_a_second_pass_reads_each_log_of_an_archive_once():
     assert [diagnose(log).summary == FINE for log in logs] == [True, False, True, False]
 
 
+def test_a_repeated_field_does_not_split_a_firmware_record():
+    fields = (
+        "Hardware error from APEI Generic Hardware Error Source: 1", "event severity: fatal", " Error 0, type: fatal",
+        "  section_type: PCIe error", *["  port_type: 0, PCIe end point"] * 1100, f"  device_id: {CARD}",
+    )  # fmt: skip
+    assert CARD in diagnose_text(render((900.0, f"{{1}}[Hardware Error]: {field}") for field in fields)).summary
+
+
 def test_a_healthy_flood_is_fine_and_its_skipped_lines_are_reported():
     diagnosis = diagnose_text(render(play([(EPISODES[6], 1000, 200.0)])))
     assert (diagnosis.summary, {"only counted" in line.why for line in diagnosis.skipped_lines}) == (FINE, {True})

@@ -35,12 +35,18 @@ def diagnose(log: KernelLog, *, may_be_excerpt: bool = True, needs_silence: bool
     `may_be_excerpt`: a person may have chosen its lines. `needs_silence`: an unrecognised line counts only if it
     suggests that a function does not respond.
     """
-    if not may_be_excerpt or _has_whole_boot(log) or log.line_count > _MAX_EXCERPT_LINES:
+    if not may_be_excerpt or _has_whole_boot(log) or log.line_count - _count_repetitions(log) > _MAX_EXCERPT_LINES:
         return _diagnose_in_scope(log, ReportingScope.WHOLE_LOG, needs_silence=needs_silence)
     diagnosis = _diagnose_in_scope(log, ReportingScope.EXCERPT, needs_silence=needs_silence)
     if any(incident.is_problem for incident in diagnosis.incidents):
         return diagnosis
     return _diagnose_in_scope(log, ReportingScope.UNEXPLAINED_EXCERPT, needs_silence=needs_silence)
+
+
+def _count_repetitions(log: KernelLog) -> int:
+    """Return how many events repeat an earlier one. An excerpt with a flood is still an excerpt."""
+    distinct = {logged.deduplication_key(event) for event in log.events}
+    return len(log.events) - len(distinct) + sum(flood.dropped_count for flood in log.floods)
 
 
 def find_failed_probes(log: KernelLog) -> dict[Address, FailedProbe]:

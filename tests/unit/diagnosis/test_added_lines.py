@@ -77,6 +77,13 @@ def test_unrelated_or_repeated_lines_never_improve_a_verdict(data):
     assert_no_better(judge([*padding, *changed, (lines[-1][0], padding[0][1])]), original)
 
 
+@pytest.mark.parametrize("count", [299, 400, 1400])
+def test_an_excerpt_stays_one_if_its_error_is_repeated(count):
+    line = (5.0, f"{DRIVER}: filter 1 failed, error -22")
+    assert judge([line])[0]
+    assert_no_better(judge([line] * count), judge([line]))
+
+
 ERROR = f"{DRIVER}: ring {{0}} setup failed"
 EPISODES = (
     (ERROR,),

@@ -8,6 +8,7 @@ import base64
 import json
 import ssl
 import subprocess
+import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -331,6 +332,8 @@ async def test_web_ui_runs_as_viewer_and_requires_password_or_certificate(secure
         with urllib.request.urlopen(request, timeout=READY_TIMEOUT_S, context=ssl_context) as response:  # noqa: S310
             return next(str(line, "utf-8") for line in response if b'"port/lab/' in line)
 
-    with pytest.raises(OSError, match=r"401|without response|certificate|EOF|reset"):
+    with pytest.raises(OSError, match=r"401|without response|certificate|EOF|reset") as refused:
         await asyncio.to_thread(fetch_port_event, "guessed", None)
+    if isinstance(refused.value, urllib.error.HTTPError):
+        refused.value.close()
     assert f'"port/lab/{PORT}"' in await asyncio.to_thread(fetch_port_event, password, pem_file)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shlex
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,6 +13,7 @@ import msgspec
 from holdfast.shared.base.errors import ExitCode, Failure, UsageError
 from holdfast.shared.client import Session, list_instances
 from holdfast.shared.examples import DATA_DIRECTORY
+from holdfast.shared.health.remedies import RemedyTarget
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol.routes import User
@@ -23,7 +25,7 @@ _COMMAND_TIMEOUT_S: Final = 150.0  # a reset waits 60 s for a card, and then for
 _COMMAND_SEARCH_PATH: Final = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
 _LOAD_BITSTREAM_SCRIPT: Final = str(DATA_DIRECTORY / "load-bitstream.sh")
 
-# `{port}` and `{card}` are filled in with addresses.
+# The name of each command, and its arguments. `{port}` and `{card}` are filled in with addresses.
 BUTTON_COMMANDS: Final[Mapping[str, tuple[str, ...]]] = {
     "error": ("inject", "error", "{card}", "--name", "MalfTLP", "--severity", "fatal"),
     "reset": ("reset", "{card}", "--escalate", "--yes"),
@@ -31,8 +33,8 @@ BUTTON_COMMANDS: Final[Mapping[str, tuple[str, ...]]] = {
     "drop": ("inject", "link_flap", "{card}", "--for", "3"),
     "pull": ("inject", "remove", "{port}"),
     "insert": ("inject", "insert", "{port}"),
-    "power_on": ("power", "on", "{port}"),
-    "release": ("quarantine", "release", "{port}", "--yes"),
+    "power_on": ("power on", "{port}"),
+    "release": ("quarantine release", "{port}", "--yes"),
 }
 
 
@@ -73,15 +75,16 @@ class ButtonRunner:
             )
         if self._slots.locked():
             raise Failure(ExitCode.HELD, "too many commands are running; try again in a moment")
-        arguments = [word.format_map(addresses) for word in BUTTON_COMMANDS[request.button]]
+        target = RemedyTarget(request.host)  # always: the reader's terminal may address any host
+        command = target.make_command(*(word.format_map(addresses) for word in BUTTON_COMMANDS[request.button]))
         output: list[str] = []
         last_words: tuple[str, ...] = ()
         async with self._slots:
             process = await ChildProcess.start(
                 "holdfast",
-                (sys.executable, *_CLI_ARGUMENTS, *arguments),
+                (sys.executable, *_CLI_ARGUMENTS, *shlex.split(command)[1:]),
                 {**_command_environment(), "PATH": _COMMAND_SEARCH_PATH, "HOLDFAST_HOST": request.host},
-                on_line=lambda _, line: output.append(line),
+                on_line=lambda _, line: output.append(target.qualify(line)),
                 is_ready=lambda _: False,
             )
             try:
@@ -92,7 +95,7 @@ class ButtonRunner:
                 last_words = (f"stopped after {_COMMAND_TIMEOUT_S:g} s without a result",)
             finally:
                 await process.stop(1.0)
-        return ButtonResult(" ".join(("holdfast", *arguments)), code, (*output, *last_words))
+        return ButtonResult(command, code, (*output, *last_words))
 
 
 def _command_environment() -> dict[str, str]:

@@ -15,7 +15,7 @@ def drop_earlier_errors(rows: Mapping[str, EventRow], summaries: Mapping[str, Le
 
 
 def _drop_earlier_error(row: EventRow, summary: LeaseSummary | None) -> EventRow:
-    plain = msgspec.structs.replace(row, severity=RowSeverity.INFO, function=None, error="")
+    plain = msgspec.structs.replace(row, severity=RowSeverity.INFO, function=None, error="", contained="")
     # The history of a lease begins with the error that led to it. After a quick swap, that was another card's error.
     if row.device.arrived_at is not None:
         return msgspec.structs.replace(plain, at=row.device.arrived_at)

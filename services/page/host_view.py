@@ -13,6 +13,7 @@ from holdfast.shared.protocol.fabric import HostTopology, Mode
 from holdfast.shared.protocol.routes import User
 
 from .port_rows import PortRowView
+from .unsettled import Operation
 
 MAX_AGE_S: Final = 9.5  # of a reading, from its start; the rest of 10 s is for the way to the screen
 NOT_READ_YET: Final = "not read yet"
@@ -31,7 +32,9 @@ class HostView(msgspec.Struct, frozen=True):
     host: str
     health: Health
     problems: tuple[Assessment, ...]  # the worst first
+    operations: tuple[Operation, ...]
     services: tuple[Assessment, ...]
+    is_silent: bool  # none of its services responds
     stale_reason: str | None
     description: str  # of its mode
     simulated: bool
@@ -52,6 +55,8 @@ class HostObservations(msgspec.Struct, kw_only=True):
     topology: HostTopology | None = None
     ports: Collection[PortRowView] = ()
     device_problems: Sequence[Assessment] = ()  # by the address of a port, or of a function without one
+    operations: Sequence[Operation] = ()
+    has_live_service: bool = False
     ports_read_at: datetime | None = None
     ports_error: str | None = NOT_READ_YET
     events_error: str | None = None
@@ -79,15 +84,20 @@ def build_host_view(observed: HostObservations) -> HostView:
     qualify = RemedyTarget(observed.host).qualify
     unhealthy = order_problems(of_devices, assessments)
     problems = [msgspec.structs.replace(item, reason=qualify(item.reason)) for item in unhealthy]
+    operations = observed.operations if stale_reason is None else ()
     begun_at = (observed.services_begun_at, *(() if stale_reason else (observed.ports_begun_at,)))
     topology = observed.topology
     is_simulated = topology is not None and not topology.kernel_release
     description = "" if topology is None else _MODE_DESCRIPTIONS[topology.mode]
     return HostView(
         host=observed.host,
-        health=worst_health(assessment.health for assessment in (*of_devices, *assessments)),
+        health=worst_health(
+            [item.health for item in (*of_devices, *assessments)] + [item.health for item in operations]
+        ),
         problems=tuple(problems),
-        services=tuple(observed.services),
+        operations=tuple(operations),
+        services=tuple(msgspec.structs.replace(item, reason=qualify(item.reason)) for item in observed.services),
+        is_silent=bool(observed.services) and not observed.has_live_service,
         stale_reason=stale_reason and qualify(stale_reason),
         description=_SIMULATOR_DESCRIPTION if is_simulated else description,
         simulated=is_simulated,

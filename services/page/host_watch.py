@@ -8,10 +8,9 @@ import structlog
 
 from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.base.errors import Failure
-from holdfast.shared.client import Session, read_host, report_services
-from holdfast.shared.health import Health
+from holdfast.shared.client import HostReading, Session, read_host, report_services
+from holdfast.shared.health import Assessment, Health
 from holdfast.shared.health.remedies import RemedyTarget
-from holdfast.shared.health_rules.evaluate import Evaluation
 from holdfast.shared.history.lease_summaries import RecentActivity
 from holdfast.shared.protocol import ProtocolError
 from holdfast.shared.runtime import Bus, BusError, wait_for_first, wall_clock
@@ -19,7 +18,8 @@ from holdfast.shared.settings.target import BusTarget
 
 from .event_rows import drop_earlier_errors
 from .host_view import MAX_AGE_S, NOT_READ_YET, HostObservations, build_host_view
-from .port_rows import build_port_rows
+from .port_rows import PortRowView, build_port_rows
+from .unsettled import PortChanges, withhold_unsettled
 from .view_state import ViewState
 
 _INITIAL_EVENT_COUNT: Final = 2000  # read at startup
@@ -42,9 +42,13 @@ class HostWatch:
         self._view_state = view_state
         self._activity = RecentActivity()
         self._poll_needed = asyncio.Event()
+        self._ports_changed = asyncio.Event()  # ends the pause between two readings
         self._summary_needed = asyncio.Event()
+        self._changes = PortChanges()
+        self._reading: HostReading | None = None  # the last one, with its rows and problems
+        self._rows: dict[str, PortRowView] = {}
+        self._problems: tuple[Assessment, ...] = ()
         self._open_time_by_lease: dict[str, float] = {}
-        self._previous_evaluation = Evaluation()
         self._observed = HostObservations(host=host)
         self._publish_host_view()
 
@@ -67,6 +71,8 @@ class HostWatch:
                 next_sequence = await self._load_recent_events()
                 async for event in self.session.read_events(since_sequence=next_sequence, follow=True):
                     self._activity.add_event(event)
+                    if self._changes.add_event(event, asyncio.get_running_loop().time()):
+                        self._ports_changed.set()
                     self._poll_needed.set()
                     self._summary_needed.set()
             except BusError as error:
@@ -98,7 +104,8 @@ class HostWatch:
             activity = self._activity
             host = self.session.host
             findings = {
-                f"{item['at'].timestamp()}-{item['port']}": item | {"advice": tuple(map(self._qualify, item["advice"]))}
+                f"{item['at'].timestamp()}-{item['port']}": item
+                | {"why": self._qualify(item["why"]), "advice": tuple(map(self._qualify, item["advice"]))}
                 for item in activity.list_findings()
             }
             counters = {
@@ -110,10 +117,12 @@ class HostWatch:
             self._view_state.replace_items(f"finding/{host}", findings)
             self._view_state.replace_items(f"errors/{host}", counters)
             self._observed.counting_since = activity.first_event_at
+            self._publish_ports()
             self._publish_host_view()
 
     def request_reading(self) -> None:
         """Read the ports soon, because they may have changed without an event."""
+        self._ports_changed.set()
         self._poll_needed.set()
 
     async def _poll_services(self) -> None:
@@ -132,6 +141,7 @@ class HostWatch:
             if report.assessments != self._observed.services:
                 self._observed.services = report.assessments
                 self._observed.dead_services = [state.service for state in report.services if not state.alive]
+                self._observed.has_live_service = any(state.alive for state in report.services)
                 self._poll_needed.set()
             self._observed.services_begun_at = begun_at
             self._publish_host_view()
@@ -147,45 +157,59 @@ class HostWatch:
         while True:
             await self._view_state.has_browsers.wait()
             self._poll_needed.clear()
+            self._ports_changed.clear()
             begun_at = loop.time()
             duration_s = 0.0  # a timeout is no measure of the host's size
             try:
-                duration_s = await self._read_ports()
-                self._observed.ports_begun_at = begun_at
+                duration_s = await self._read_ports(begun_at)
             except (Failure, BusError, ProtocolError) as error:
                 self._observed.ports_error = str(error)
             self._publish_host_view()
-            has_failed = self._observed.ports_error is not None
-            await asyncio.sleep(max(_MIN_POLL_INTERVAL_S, _PAUSE_FACTOR * duration_s))
-            if has_failed or not self._open_time_by_lease:
+            await asyncio.sleep(_MIN_POLL_INTERVAL_S)
+            pause_s = _PAUSE_FACTOR * duration_s - _MIN_POLL_INTERVAL_S
+            await wait_for_first(self._ports_changed.wait(), timeout_s=max(0.0, pause_s))
+            if self._observed.ports_error is not None or not (self._observed.operations or self._open_time_by_lease):
                 due_at = begun_at + _REFRESH_S - duration_s
                 await wait_for_first(self._poll_needed.wait(), timeout_s=max(0.0, due_at - loop.time()))
 
-    async def _read_ports(self) -> float:
+    async def _read_ports(self, begun_at: float) -> float:
         """Update the rows, and return the seconds that one reading of the host took."""
-        reading = await read_host(self.session, self._previous_evaluation)
+        # A problem from the middle of an operation must not confirm one in the gap before the next, as in a swap.
+        if self._reading is None or self._changes.list_since(self._observed.ports_begun_at):
+            reading = await read_host(self.session)
+        else:
+            reading = await read_host(self.session, self._reading.evaluation)
         reading = reading.with_observation(
             msgspec.structs.replace(reading.observation, remedy_target=RemedyTarget(self.session.host))
         )
-        self._previous_evaluation = reading.evaluation
-        host = reading.host
-        lease_list = reading.leases
         assessed = reading.assess()
         now = asyncio.get_running_loop().time()
         self._open_time_by_lease = {
-            lease.id: self._open_time_by_lease.get(lease.id, now - lease.age_s) for lease in lease_list.leases
+            lease.id: self._open_time_by_lease.get(lease.id, now - lease.age_s) for lease in reading.leases.leases
         }
-        rows = {
+        self._reading = reading
+        self._rows = {
             port: msgspec.structs.replace(row, status_text=self._qualify(row.status_text))
-            for port, row in build_port_rows(host, assessed.ports, self._open_time_by_lease).items()
+            for port, row in build_port_rows(reading.host, assessed.ports, self._open_time_by_lease).items()
         }
-        self._view_state.replace_items(f"port/{self.session.host}", rows)
-        self._observed.topology = host
-        self._observed.ports = rows.values()
-        self._observed.device_problems = assessed.problems
+        self._problems = assessed.problems
+        self._changes.add_reading(reading, begun_at, now)
+        self._observed.topology = reading.host
+        self._observed.ports_begun_at = begun_at
         self._observed.ports_read_at = wall_clock()
         self._observed.ports_error = None
+        self._publish_ports()
         return reading.duration_s
+
+    def _publish_ports(self) -> None:
+        if self._reading is None:
+            return
+        changes = self._changes.list_since(self._observed.ports_begun_at)
+        settled = withhold_unsettled(self._reading, self._rows, self._problems, changes)
+        self._view_state.replace_items(f"port/{self.session.host}", settled.rows)
+        self._observed.ports = settled.rows.values()
+        self._observed.device_problems = settled.problems
+        self._observed.operations = settled.operations
 
     def _publish_host_view(self) -> None:
         self._view_state.replace_items(f"host/{self.session.host}", {"": build_host_view(self._observed)})

@@ -12,7 +12,8 @@ import msgspec
 
 from holdfast.shared.client import HostRow, list_hosts
 from holdfast.shared.health import Health
-from holdfast.shared.runtime import Bus, BusError, cancel_and_wait
+from holdfast.shared.health.remedies import RemedyTarget
+from holdfast.shared.runtime import Bus, BusError, cancel_and_wait, wall_clock
 
 from .host_view import NOT_READ_YET
 from .view_state import NO_HOST, ViewState
@@ -43,6 +44,7 @@ class Overview:
         self._names = names
         self._view_state = view_state
         self._read_at: datetime | None = None
+        self._last_heard: dict[str, datetime] = {}  # of the queried hosts; a hub remembers that itself
         self.hosts = tuple(names)  # as of the last read
         self.hosts_changed = asyncio.Event()  # cleared by its consumer
         self._publish_rows([HostRow(host=name, health=Health.UNKNOWN, problems=()) for name in names])
@@ -78,7 +80,16 @@ class Overview:
             await cancel_and_wait(reading)
         return None
 
+    def _add_last_heard(self, row: HostRow) -> HostRow:
+        """Give a queried host that no longer responds the time of its last response."""
+        if row.last_heard is not None:
+            self._last_heard[row.host] = row.last_heard
+        elif (heard := self._last_heard.get(row.host)) is not None:
+            return msgspec.structs.replace(row, last_heard=heard, silent_s=(wall_clock() - heard).total_seconds())
+        return row
+
     def _publish_rows(self, rows: Sequence[HostRow]) -> None:
+        rows = [_qualify_problems(self._add_last_heard(row) if self._names else row) for row in rows]
         self._read_at = max(
             (row.last_heard + timedelta(seconds=row.silent_s or 0) for row in rows if row.last_heard), default=None
         )
@@ -92,3 +103,9 @@ class Overview:
     def _publish_status(self, stale_reason: str | None) -> None:
         status = OverviewStatus(stale_reason, self._read_at, is_loading=stale_reason == NOT_READ_YET)
         self._view_state.replace_items(f"overview/{NO_HOST}", {"": status})
+
+
+def _qualify_problems(row: HostRow) -> HostRow:
+    qualify = RemedyTarget(row.host).qualify
+    problems = tuple(msgspec.structs.replace(item, reason=qualify(item.reason)) for item in row.problems)
+    return msgspec.structs.replace(row, problems=problems)

@@ -26,7 +26,7 @@ class PortActivity(StrEnum):
 
     IN_SERVICE = "well"
     EMPTY = "empty"
-    BUSY = "busy"  # a lease covers it
+    BUSY = "busy"  # a lease covers it, or it has changed since it was read
     TROUBLE = "trouble"  # it needs an operator's attention
 
 
@@ -66,6 +66,7 @@ class PortRowView(msgspec.Struct, frozen=True):
     cards: tuple[CardView, ...]
     lease: LeaseView | None = None
     quarantined: bool = False
+    has_dpc: bool = False  # at or above it
     buttons: tuple[str, ...] = ()  # see `list_buttons`; only if the host is simulated
 
     @property
@@ -114,6 +115,7 @@ def build_port_rows(
             ),
             lease=None if lease is None else _make_lease_view(lease, opened_at.get(lease.id, 0.0)),
             quarantined=port.quarantine is not None,
+            has_dpc=any(item.capabilities.dpc for item in (function, *host.topology.ancestors(function.address))),
             buttons=list_buttons(port, next((card for card in cards if card.present), None)),
         )
 

@@ -15,6 +15,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from holdfast.shared.base.errors import ExitCode, Failure
+from holdfast.shared.health.remedies import RemedyTarget
 from holdfast.shared.history.lease_log import LeaseLogBuilder
 from holdfast.shared.history.search import find_lease_record
 from holdfast.shared.history.text import is_verbose_only
@@ -104,11 +105,15 @@ class Site:
     async def _get_history(self, request: Request) -> Response:
         """Return the history of one lease, as `logs` and `timeline` show it."""
         session = await self._hosts.get_session(request.query_params.get("host", ""))
-        search_result = await find_lease_record(session, request.query_params.get("lease") or None)
+        qualify = RemedyTarget(session.host).qualify
+        try:
+            search_result = await find_lease_record(session, request.query_params.get("lease") or None)
+        except Failure as failure:
+            raise Failure(failure.code, qualify(str(failure))) from failure
         history = LeaseLogBuilder(search_result.lease, search_result.events)
         timeline = build_timeline(search_result.events, search_result.lease)
         lines = [
-            {"since_s": line.elapsed_s, "service": line.event.service, "text": line.text}
+            {"since_s": line.elapsed_s, "service": line.event.service, "text": qualify(line.text)}
             for line in history.stored_lines()
             if not is_verbose_only(line.event)
         ]

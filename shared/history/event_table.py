@@ -35,6 +35,8 @@ class EventRow(msgspec.Struct, frozen=True):
     lease: str | None = None
     is_escalation: bool = False
     device: PastDevice = PastDevice()
+    contained: str = ""  # the severity of the error that has triggered DPC, if that is known: fatal or nonfatal
+    needs_recovery: bool = False  # an error without a lease, which may still get one
 
 
 # The events that count as errors: their severity, label and counter.
@@ -44,10 +46,6 @@ _ERROR_DISPLAY_BY_EVENT_TYPE: Final = {
     EventType.ERROR_FATAL: (RowSeverity.ERROR, "Fatal", "fatal"),
     EventType.CONTAINMENT_ENTERED: (RowSeverity.ERROR, "DPC triggered", "dpc"),
     EventType.SLOT_POWER_FAULT: (RowSeverity.ERROR, "Power fault", None),
-}
-_SEVERITY_OF_OTHER_EVENTS: Final = {
-    EventType.QUARANTINE_ENTERED: RowSeverity.ERROR,
-    EventType.DEVICE_REMOVED: RowSeverity.WARNING,
 }
 # A port that contains an error message does not forward it, so the containment is the only report of that error.
 _COUNTER_BY_DPC_REASON: Final[dict[str | None, str]] = {"err_fatal": "fatal", "err_nonfatal": "nonfatal"}
@@ -74,18 +72,32 @@ def build_error_row(event: Event) -> EventRow:
     """Return the row of an error that belongs to no lease."""
     severity = _ERROR_DISPLAY_BY_EVENT_TYPE[event.what][0]
     outcome = "Corrected by hardware" if event.what is EventType.ERROR_CORRECTABLE else "No recovery recorded"
-    return EventRow(event.at, severity, event.port, _reporting_function(event), _describe_error(event), outcome)
+    return EventRow(
+        at=event.at,
+        severity=severity,
+        port=event.port,
+        function=_reporting_function(event),
+        error=_describe_error(event),
+        outcome=outcome,
+        contained=_find_contained_severity(event),
+        needs_recovery=event.what not in {EventType.ERROR_CORRECTABLE, EventType.SLOT_POWER_FAULT},
+    )
 
 
-def build_lease_row(lease: str, port: Address, related_events: Sequence[Event], *, has_failed: bool) -> EventRow:
+def build_lease_row(
+    lease: str, port: Address, related_events: Sequence[Event], *, has_failed: bool, is_removal_requested: bool = False
+) -> EventRow:
     """Return the row of a lease. Its error is the most severe uncorrectable one among its events."""
     errors = [event for event in related_events if is_error(event) and event.what is not EventType.ERROR_CORRECTABLE]
     errors.sort(key=lambda event: _reporting_function(event) == port)  # its Surprise Down follows a device's error
     worst = max(errors, key=lambda event: _rank(_ERROR_DISPLAY_BY_EVENT_TYPE[event.what][0]), default=None)
+    event_types = {event.what for event in related_events}
     severities = [
-        RowSeverity.ERROR if has_failed else RowSeverity.INFO,
+        RowSeverity.ERROR if has_failed or EventType.QUARANTINE_ENTERED in event_types else RowSeverity.INFO,
+        RowSeverity.WARNING
+        if EventType.DEVICE_REMOVED in event_types and not is_removal_requested
+        else RowSeverity.INFO,
         *(_ERROR_DISPLAY_BY_EVENT_TYPE[event.what][0] for event in errors),
-        *(_SEVERITY_OF_OTHER_EVENTS.get(event.what, RowSeverity.INFO) for event in related_events),
     ]
     return EventRow(
         at=related_events[0].at,
@@ -94,7 +106,16 @@ def build_lease_row(lease: str, port: Address, related_events: Sequence[Event], 
         function=None if worst is None else _reporting_function(worst),
         error="" if worst is None else _describe_error(worst, related_events),
         lease=lease,
+        contained="" if worst is None else _find_contained_severity(worst),
     )
+
+
+def _find_contained_severity(event: Event) -> str:
+    containment = event.read(events.ContainmentEntered)
+    if containment is None:
+        return ""
+    found = {_COUNTER_BY_DPC_REASON.get(containment.reason), *(error.severity for error in containment.errors)}
+    return next((severity for severity in _COUNTER_BY_DPC_REASON.values() if severity in found), "")
 
 
 def _rank(severity: RowSeverity) -> int:

@@ -4,15 +4,16 @@ from collections.abc import Iterable, Sequence
 from itertools import takewhile
 from typing import Final
 
-from holdfast.shared.protocol.earlier_releases import follows_logged_link_down, is_power_request
-from holdfast.shared.protocol.events import OFF_BY_BUTTON, Event, EventType, RecoveryClosed, SlotChanged
+from holdfast.shared.protocol.earlier_releases import follows_logged_link_down
+from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed, SlotChanged
 from holdfast.shared.protocol.fabric import Verdict
-from holdfast.shared.protocol.requests import Cause, SlotState
+from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.protocol.routes import User
 
 from .causes import LOSS_TO_REMOVAL, share_cause
 from .event_table import is_error
 from .lease_summaries import LeaseSummary, find_exit_code
+from .slot_requests import find_removal_request
 
 _FAILURE_EVENT_TYPES: Final = frozenset(
     {EventType.SLOT_NOT_READY, EventType.LEASE_ORPHANED, EventType.QUARANTINE_ENTERED}
@@ -49,7 +50,7 @@ def _is_loss(removal: Event, candidates: Iterable[Event]) -> bool:
     slot operation is a loss only if it follows from the loss of the link, or the link has not come back since.
     """
     newest_first = sorted((event for event in candidates if event.at <= removal.at), key=lambda event: event.at)[::-1]
-    if _was_requested(newest_first):
+    if find_removal_request(newest_first) is not None:
         return False
     if removal.service == User.HOTPLUG and removal.lease is not None:
         return True
@@ -69,20 +70,3 @@ def _shows_link_loss(event: Event) -> bool:
     if event.what is EventType.LINK_DOWN:
         return event.service != User.KERNEL  # that service also publishes it after an orderly power-off
     return event.what in _LINK_LOSS_EVENT_TYPES
-
-
-def _was_requested(newest_first: Iterable[Event]) -> bool:
-    """Return whether `power off` or the attention button has requested a removal.
-
-    In mode protect, hotplug publishes the request, and the kernel service then publishes pciehp's change of the slot.
-    """
-    for event in newest_first:
-        if (change := event.read(SlotChanged)) is None:
-            continue
-        if change.to in {SlotState.POWER_ON, SlotState.ON}:  # an earlier request was cancelled, or for another card
-            return False
-        if is_power_request(change) or change.to is SlotState.BLINKING_OFF:
-            return True
-        if change.before is SlotState.BLINKING_OFF:  # the card may have been lost while the indicator was blinking
-            return not follows_logged_link_down(change) if event.service == User.KERNEL else change.why == OFF_BY_BUTTON
-    return False

@@ -8,6 +8,8 @@ import { lastEndedFirst, newestFirst, portName } from "./state.js";
 
 const SEVERITIES = ["info", "warning", "error"];
 const SEVERITY_STYLES = { info: "idle", warning: "degraded", error: "failed" };
+const CONTAINED_ERRORS = { fatal: "for a fatal error", nonfatal: "for a non-fatal error" };
+const RECOVERY_DELAY_MS = 30000; // within which the recovery from an error usually begins
 
 export function renderEvents(selection) {
   const { host, listedPort: port } = selection;
@@ -32,13 +34,20 @@ export function renderEvents(selection) {
 export function describeOutcome(host, lease) {
   if (lease.outcome) return lease.outcome;
   if (lease.is_closed) return lease.milestones.at(-1)?.text ?? "Closed";
-  return isLeaseOpen(host, lease) && !arePortsStale(host) ? "In progress" : "Unknown: no end was recorded";
+  if (arePortsStale(host)) return isLeaseOpen(host, lease) ? "In progress when last seen" : "No result yet";
+  return isLeaseOpen(host, lease) ? "In progress" : "Unknown: no end was recorded";
+}
+
+// The age is by the last reading, because the browser's clock may be wrong.
+export function describeErrorOutcome(host, row) {
+  const isNew = new Date(getHost(host)?.read_at ?? 0) - new Date(row.at) < RECOVERY_DELAY_MS;
+  return row.needs_recovery && isNew ? "No result yet" : row.outcome;
 }
 
 function buildEventModel({ host, listedPort, eventId, lease: shownLease }, row) {
   const lease = row.lease && getLease(host, row.lease);
   const port = portOfRow(host, row);
-  const operation = row.is_escalation ? "Escalation" : lease ? causeLabel(lease) : "";
+  const operation = row.is_escalation ? "Reset with escalation" : lease ? causeLabel(lease) : "";
   return {
     href: urlOf(host, listedPort, row.id),
     port,
@@ -50,8 +59,8 @@ function buildEventModel({ host, listedPort, eventId, lease: shownLease }, row) 
       portName(host, port),
       describePastDevice(host, row.function ?? row.port, row.device),
       row.error || operation,
-      row.error ? operation : "",
-      lease ? describeOutcome(host, lease) : row.outcome,
+      row.error ? [operation, CONTAINED_ERRORS[row.contained]].filter(Boolean).join(" ") : "",
+      lease ? describeOutcome(host, lease) : describeErrorOutcome(host, row),
       lease?.is_closed ? `after ${formatDuration(lease.duration_s)}` : "",
     ],
   };

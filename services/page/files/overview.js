@@ -2,7 +2,7 @@
 
 import { anchor, badge, byId, capitalize, code, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
 import { urlOf } from "./selection.js";
-import { HEALTH_BEST_TO_WORST, countByHealth, getHost, isOverdue, listSummaries, server } from "./state.js";
+import { HEALTH_BEST_TO_WORST, arePortsStale, countByHealth, getHost, isOverdue, listSummaries, server } from "./state.js";
 
 const MAX_PROBLEMS = 5;
 const SUMMARY_ONLY_COMPONENTS = ["host", "clock"]; // such as a name that two machines use, which no query reveals
@@ -47,25 +47,32 @@ function renderBanner(host, portModels) {
     if (health !== "failed") health = "unknown";
     problems = [{ component: "Stale", health, reason: "the last complete reading is more than 10 s old" }, ...problems];
   }
-  // Events announce a recovery before the next read of the ports does.
-  const recovering = portModels.filter((port) => port.health === "degraded");
+  // No port has a final state during an operation. A short recovery is shown for as long as its row shows it.
+  let operations = arePortsStale(host) ? [] : getHost(host).operations;
+  const recovering = portModels.filter((port) => port.isRecovering);
   if (health === "healthy" && recovering.length) {
     health = "degraded";
-    problems = recovering.map((port) => ({ component: port.name, health, reason: port.reason }));
+    operations = recovering.map((port) => ({ component: port.name, reason: port.reason }));
   }
   const summary = listSummaries().find((summary) => summary.host === host);
-  for (const problem of summary?.problems.filter(({ component }) => SUMMARY_ONLY_COMPONENTS.includes(component)) ?? []) {
-    problems = [...problems, problem];
+  const ofSummary = summary?.problems.filter(({ component }) => SUMMARY_ONLY_COMPONENTS.includes(component)) ?? [];
+  for (const problem of ofSummary)
     if (HEALTH_BEST_TO_WORST.indexOf(problem.health) > HEALTH_BEST_TO_WORST.indexOf(health)) health = problem.health;
-  }
+  if (summary && summary.health !== "failed" && getHost(host)?.is_silent) {
+    health = "unknown"; // as in the overview: the host may be off, or out of reach
+    const heard = summary.last_heard ? [`Last heard ${formatDate(summary.last_heard)}`] : [];
+    problems = [...ofSummary, ...heard, ...problems];
+  } else problems = [...problems, ...operations, ...ofSummary];
+  if (health === "healthy" && operations.length) health = "busy";
+  const state = health === "busy" ? "In progress" : capitalize(health);
   const lines = problems.slice(0, MAX_PROBLEMS);
   if (problems.length > MAX_PROBLEMS) lines.push(`and ${problems.length - MAX_PROBLEMS} more`);
   if (!lines.length && health === "healthy")
     lines.push(`All services are running. No problems on ${plural(portModels.length, "port")}.`);
-  showBanner(health, host ? `${host}: ${capitalize(health)}` : capitalize(health), lines, getHost(host)?.description ?? "");
+  showBanner(health, host ? `${host}: ${state}` : state, lines, getHost(host)?.description ?? "");
   const [worst, count] = countByHealth(listSummaries().filter((other) => other.host !== host))[0] ?? ["healthy"];
   const others = worst === "healthy" ? "" : ` (${plural(count, "other host")} ${worst})`;
-  document.title = `${capitalize(health)}: ${host}${others} - Holdfast`;
+  document.title = `${state}: ${host}${others} - Holdfast`;
 }
 
 // The reason has the cause, then the text of the remedy, and then any alternative to it.

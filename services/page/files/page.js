@@ -79,9 +79,16 @@ function scrollWithinTable(row) {
   scrollTo(position);
 }
 
+// A click anywhere in a row follows its link, unless the user is selecting text.
+function findLink(target) {
+  const row = target.closest("tbody tr");
+  const isSelectingText = row && !getSelection().isCollapsed && row.contains(getSelection().focusNode);
+  return target.closest('a[href^="#"]') ?? (isSelectingText ? null : row?.querySelector("a"));
+}
+
 // A link that its own click hides passes the focus on, or the keyboard would start again at the top of the page.
 function onLinkClick(event) {
-  const link = event.target.closest('a[href^="#"]');
+  const link = findLink(event.target);
   if (!link || event.ctrlKey || event.metaKey || event.shiftKey) return;
   event.preventDefault();
   select(link.getAttribute("href"));

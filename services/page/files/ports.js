@@ -66,8 +66,9 @@ function currentStatus(port, openLease) {
   else if (openLease ? isRecovery(openLease) : port.lease?.is_recovery)
     Object.assign(status, { health: "degraded", style: "degraded", label: "Recovering", reason: "recovery in progress", isRecovering: true });
   else if (port.lease) Object.assign(status, { style: "busy", label: port.lease.label });
+  else if (port.activity === "busy") Object.assign(status, { style: "busy", label: "Updating" });
   else if (port.activity === "empty" && port.health === "healthy")
-    Object.assign(status, { style: "idle", label: capitalize(port.status_text), reason: "" });
+    Object.assign(status, { style: "idle", label: capitalize(port.status_text || "no device"), reason: "" });
   const isDown = !port.link_up || openLease?.link_down;
   if (port.link === null) status.link = "no response";
   else if (!isDown) status.link = port.link;

@@ -16,7 +16,13 @@ const FILTER_FIELDS = {
   events: "event-filter",
   severity: "min-severity",
 };
-const olderPorts = new Map(); // of the leases that are only in the audit log
+// The words of a filter that mean more than their letters. DPC counts as fatal, unless its error is known not to be.
+const FILTER_PATTERNS = new Map([
+  ["fatal", /(?<!non-?)fatal|dpc triggered(?!.*non-fatal)/],
+  ["nonfatal", /non-?fatal/],
+  ["uncorrectable", /uncorrectable|fatal|dpc triggered/],
+]);
+const olderPorts = new Map(); // of the leases that are only in the audit log; undefined if one was not found there
 
 function parseUrl() {
   const [path, query = ""] = location.hash.slice(1).split(/\?(.*)/);
@@ -50,17 +56,29 @@ export const portOfRow = (host, row) => (!row.lease && portOf(host, row.function
 export const isErrorId = (id) => id.startsWith("error-");
 
 export function notePortOfLease(host, id, port) {
-  olderPorts.set(`${host}/${id}`, port);
+  olderPorts.set(`${host}/${id}`, port ?? olderPorts.get(`${host}/${id}`));
 }
 
+function findLeaseOfTrace(host, id) {
+  const leases = listLeases(host).filter((summary) => id && (summary.trace_id === id || summary.handled.includes(id)));
+  return leases.find((summary) => summary.cause !== "slot") ?? leases[0];
+}
+
+// A trace leads to the lease that has its final result, as in `holdfast logs`.
 function findLease(host, id) {
-  const ofTrace = listLeases(host).filter((summary) => summary.trace_id === id || summary.handled.includes(id));
-  const found = getLease(host, id) ?? ofTrace.find((summary) => summary.cause !== "slot") ?? ofTrace[0];
-  return found ?? { lease: id, event_count: 0 };
+  if (getLease(host, id)) return getLease(host, id);
+  const seen = new Set();
+  let lease = findLeaseOfTrace(host, id);
+  while (lease && !seen.has(lease)) {
+    seen.add(lease);
+    lease = getLease(host, lease.successor) ?? findLeaseOfTrace(host, lease.next_fault) ?? lease;
+  }
+  return lease ?? { lease: id, event_count: 0 };
 }
 
 // Return what all sections show. Of `lease` and `error` at most one is set, and `port` is theirs.
 // `chosenPort` changes only with the user's selection. `notFound` is a message if the URL names an unknown host or device.
+// `isSearching`: the user has selected a lease whose port the server has yet to find.
 export function resolveSelection() {
   const url = parseUrl();
   const host = selectHost(url.named);
@@ -69,17 +87,18 @@ export function resolveSelection() {
   const listedPort = device && (findPort(host, device) ?? device);
   const isFollowing = !inUrl || Boolean(history.state?.isFollowing);
   const newest = listLeases(host).find((summary) => !listedPort || summary.port === listedPort);
-  const eventId = (isFollowing && newest?.lease) || inUrl;
+  const eventId = isFollowing ? (newest?.lease ?? "") : inUrl;
   if (eventId !== inUrl && !isHostMissing) history.replaceState({ isFollowing }, "", urlOf(host, listedPort, eventId));
   const error = isErrorId(eventId) ? items.get(`event/${host}/${eventId}`) : undefined;
   const lease = eventId && !isErrorId(eventId) ? findLease(host, eventId) : undefined;
   const eventPort = error ? portOfRow(host, error) : (lease?.port ?? olderPorts.get(`${host}/${eventId}`));
   const port = eventPort ?? listedPort;
   const chosenPort = isFollowing ? listedPort : port;
+  const isSearching = Boolean(lease) && !lease.port && !olderPorts.has(`${host}/${eventId}`);
   let notFound = "";
   if (isHostMissing) notFound = `There is no host ${url.named}.${host && ` This page shows ${host}.`}`;
   else if (device && !findPort(host, device) && !arePortsStale(host)) notFound = `${host} has no port or device ${device}.`;
-  return { host, notFound, port, chosenPort, listedPort, eventId, lease, error, isFollowing };
+  return { host, notFound, port, chosenPort, listedPort, eventId, lease, error, isFollowing, isSearching };
 }
 
 // Go to the URL of a selection. The browser's history gets no second entry for the view that is shown.
@@ -100,9 +119,8 @@ export function matchesFilter(name, texts) {
   return words.every((word) => {
     const slot = word.match(/^slot[\s:]*(\d+)$/)?.[1];
     if (slot) return new RegExp(`\\bslot ${slot}\\b`).test(text);
-    // DPC is followed by the recovery for a fatal error, but its row does not contain that word.
-    if (word === "fatal") return /(?<!non-?)fatal|dpc triggered/.test(text);
-    return text.includes(word);
+    const pattern = FILTER_PATTERNS.get(word.replace(/^(err|aer)_|-/g, "")); // also as in `--reason err_fatal`
+    return pattern ? pattern.test(text) : text.includes(word);
   });
 }
 

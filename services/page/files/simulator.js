@@ -57,12 +57,15 @@ function showControls(isSimulated) {
   byId("show-simulator").hidden = !isSimulated || !isDismissed;
 }
 
-// The default is the first occupied slot. It is chosen once, because cards come and go.
-function findTarget({ host, chosenPort, isFollowing }) {
-  if (chosenPort || !isFollowing) return getPort(host, chosenPort);
-  const isOccupiedSlot = (port) => port.slot !== null && port.cards.length;
-  if (!defaultPorts.get(host)) defaultPorts.set(host, listPorts(host).find(isOccupiedSlot)?.port);
-  return getPort(host, defaultPorts.get(host));
+// The default is the first occupied slot, preferably one without DPC: a recovery resets the device only there.
+// It is chosen once, because cards come and go.
+function findTarget({ host, chosenPort, isSearching }) {
+  if (isSearching) return undefined;
+  if (!getPort(host, defaultPorts.get(host))) {
+    const occupied = listPorts(host).filter((port) => port.slot !== null && port.cards.length);
+    defaultPorts.set(host, (occupied.find((port) => !port.has_dpc) ?? occupied[0])?.port);
+  }
+  return getPort(host, chosenPort) ?? getPort(host, defaultPorts.get(host));
 }
 
 export function renderSimulator(selection) {

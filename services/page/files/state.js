@@ -89,12 +89,14 @@ export function describePastDevice(host, address, { function: known, kind, is_la
   return [wanted, kind || card?.kind, ...(card?.names ?? [])].filter(Boolean).join(" ");
 }
 
-export const causeLabel = (lease) => CAUSE_LABELS[lease.cause] ?? "Lease";
+export const causeLabel = (lease) => lease.slot_request || (CAUSE_LABELS[lease.cause] ?? "Lease");
 export const isRecovery = (lease) => RECOVERY_CAUSES.includes(lease.cause);
 
 // A service that died may never publish the end of a lease, so the port's own state decides after a while.
-export const isLeaseOpen = (host, lease) =>
-  !lease.is_closed && (Boolean(getPort(host, lease.port)?.lease) || Date.now() - lease.receivedAt < EVENTS_AHEAD_OF_PORTS_MS);
+export function isLeaseOpen(host, lease) {
+  const isBusy = getPort(host, lease.port)?.lease || getHost(host)?.operations.some(({ port }) => port === lease.port);
+  return !lease.is_closed && (Boolean(isBusy) || Date.now() - lease.receivedAt < EVENTS_AHEAD_OF_PORTS_MS);
+}
 
 // Any number of requests between two frames cause one render.
 export const requestRender = () => dispatchEvent(new Event("render"));

@@ -1,7 +1,7 @@
 // The selected event. A lease has its milestones, the lanes of `holdfast timeline` and the lines of `holdfast logs`.
 
 import { byId, capitalize, element, formatDate, formatDuration, renderList, setText } from "./dom.js";
-import { describeOutcome } from "./events.js";
+import { describeErrorOutcome, describeOutcome } from "./events.js";
 import { request } from "./requests.js";
 import { notePortOfLease } from "./selection.js";
 import { arePortsStale, causeLabel, describePastDevice, isLeaseOpen, portName, requestRender } from "./state.js";
@@ -52,7 +52,8 @@ export function renderTimeline(selection) {
   const title = error ? `${error.error} at ${portName(host, port)}` : "This error is not among the recent events";
   setText(byId("timeline-title"), title);
   const device = error && describePastDevice(host, error.function ?? error.port, error.device);
-  const notes = error ? [formatDate(error.at), device, error.outcome] : ["holdfast history lists the older ones"];
+  const older = `holdfast history --host ${host} lists the older ones`;
+  const notes = error ? [formatDate(error.at), device, describeErrorOutcome(host, error)] : [older];
   setText(byId("timeline-note"), notes.join(" · "));
   renderMilestones({});
   renderLanes(null);
@@ -72,7 +73,7 @@ function renderLease({ host, lease }) {
   const notes = [
     described && formatDate(described.started_at ?? described.at),
     lease.port && describeOutcome(host, lease),
-    `lease ${history?.lease ?? lease.lease}`,
+    described && `lease ${history?.lease ?? lease.lease}`,
     lease.trace_id && `trace ${lease.trace_id}`,
     lease.requested_by && `requested by ${lease.requested_by.replace(/^hold /, "")}`,
     current?.error && `cannot load the details: ${current.error}`,
@@ -97,6 +98,7 @@ async function fetchDetails(host, lease, key) {
     notePortOfLease(host, lease.lease, body.port);
   } catch (error) {
     details = { key, error: error.message };
+    notePortOfLease(host, lease.lease, undefined);
     setTimeout(fetchAgain, RETRY_MS);
   }
   requestRender();

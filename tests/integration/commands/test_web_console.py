@@ -136,7 +136,7 @@ async def test_several_configured_hosts_open_on_the_overview(console):
 
 async def test_host_without_services_is_not_healthy_and_has_no_buttons(console):
     await console.open("real/")
-    await console.wait_banner("failed", "fabric: not responding; check its log")
+    await console.wait_banner("unknown", "fabric: not responding; check its log")
     assert not await console.tab.evaluate("document.querySelector('#simulator').checkVisibility()")
     assert not await console.tab.evaluate("document.querySelector('#show-simulator').checkVisibility()")
 
@@ -145,7 +145,7 @@ async def test_host_without_services_is_not_healthy_and_has_no_buttons(console):
     ("labels", "expected", "operation"),
     [
         (["Inject fatal error"], [EventType.RECOVERY_CLOSED], "recovery"),
-        (["Reset"], [EventType.RECOVERY_CLOSED], "Escalation"),
+        (["Reset"], [EventType.RECOVERY_CLOSED], "Reset with escalation"),
         (["Link down, held"], [EventType.LEASE_MASKED, EventType.RECOVERY_CLOSED], "Hold"),
         (["Link down, not held"], [EventType.DEVICE_REMOVED, EventType.DEVICE_ADDED], "Slot operation"),
         (["Pull the card", "Insert the card"], [EventType.DEVICE_REMOVED, EventType.DEVICE_ADDED], "Slot operation"),
@@ -325,4 +325,4 @@ async def test_hung_switch_is_one_problem_with_a_command_that_cures_it(tab, tmp_
         _, *arguments = (await tab.evaluate(text_of("#problems .command"))).split()
         assert (await console.bench.stack.run_command(*arguments)).exit_code == 0
         await console.wait_banner("healthy")
-        await tab.wait_until(f"{text_of('#event-rows')}.includes('Escalation')")
+        await tab.wait_until(f"{text_of('#event-rows')}.includes('Reset with escalation')")

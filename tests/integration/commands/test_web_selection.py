@@ -122,7 +122,7 @@ async def test_a_result_names_its_port_and_outlasts_the_selection(console):
     await console.tab.wait_until(f"{RESULT}.startsWith('Link down, held at Slot 2: running')")
     await console.tab.wait_until(f"{RESULT}.startsWith('Link down, held at Slot 2: done')")
     await select_port(console, SLOT_3)
-    assert f"holdfast hold {SLOT_2}" in await console.tab.evaluate(OUTPUT)
+    assert f"holdfast hold --host lab {SLOT_2}" in await console.tab.evaluate(OUTPUT)
 
 
 async def test_a_press_at_the_selected_port_shows_in_the_next_frame(console):

@@ -129,7 +129,8 @@ class FaultInjector:
         )
         contained, messages = _list_error_signs(target)
         contained -= contained_before
-        needs_recovery = bool(contained) or messages > messages_before or request.what is Injection.EDR
+        is_reported = messages > messages_before and self._board.firmware is None  # that passes only containments on
+        needs_recovery = bool(contained) or is_reported or request.what is Injection.EDR
         has_fatal_status = self._board.firmware is None and _leaves_fatal_status(request, target)
         needs_recovery |= has_fatal_status and target is not None and not _is_cut_off(target)
         if trace_id and (needs_recovery or has_fatal_status):

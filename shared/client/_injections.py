@@ -68,14 +68,28 @@ class _RecoveryFollower:
     def __init__(self, injected: Injected) -> None:
         self._injected = injected
         self._trace_ids = {injected.trace_id}  # its own, and those of the errors that have taken over
-        self._leases: set[str] = set()  # that have taken its error on
+        self._leases: set[str] = set()  # that have taken its error on, and are still open
+        self._running: set[str] = set()  # the operations that have taken a step since, and are still open
+        self._why_no_recovery: str | None = None  # once the recovery that was queued for it has found nothing to do
+        self._interrupted: Outcome | None = None  # the result of a recovery that a new error has taken over
 
     def add_event(self, event: Event) -> Outcome | None:
         """Return the result, if this event has it. Raises Failure if it shows that the result is not known."""
-        is_own = not self._trace_ids.isdisjoint(event.trace_ids)
         data = event.read(EVENT_DATA_CLASSES[event.what])
         if event.lease and self._takes_error_on(event, data):
             self._leases.add(event.lease)
+        if event.lease and isinstance(data, events.RecoveryStep):
+            self._running.add(event.lease)
+        elif event.lease and isinstance(data, events.RecoveryClosed):
+            self._running.discard(event.lease)
+        outcome = self._find_result(event, data)
+        # An operation that is still running may have cleared it (test_a_hold_that_clears_an_error_has_its_result).
+        if outcome is None and self._why_no_recovery is not None and not self._running:
+            return self._end_without_recovery(self._why_no_recovery)
+        return outcome
+
+    def _find_result(self, event: Event, data: events.EventData | None) -> Outcome | None:
+        is_own = not self._trace_ids.isdisjoint(event.trace_ids)
         match data:
             case events.RecoveryClosed() if is_abandoned_recovery(event):
                 pass  # the next coordinator goes on with it
@@ -85,13 +99,11 @@ class _RecoveryFollower:
                 if data.reason is IgnoreReason.CAUSED_BY_RESET and event.lease and event.lease.startswith("r-"):
                     self._leases.add(event.lease)
                 elif data.reason is not IgnoreReason.CONTAINED:
-                    return _make_no_recovery(self._injected, data.why)
+                    return self._end_without_recovery(data.why)
             case events.LeaseClosed() if event.cause == Cause.SLOT_OPERATION and self._is_cleared_by(data):
-                return _make_no_recovery(self._injected, "hotplug has switched its slot, and the error is gone")
+                return self._end_without_recovery("hotplug has switched its slot, and the error is gone")
             case events.LeaseAcknowledged() if self._is_cleared_by(data):
-                return _make_no_recovery(
-                    self._injected, "aer has cleared it together with an error that it has ignored"
-                )
+                return self._end_without_recovery("aer has cleared it together with an error that it has ignored")
         return None
 
     def _takes_error_on(self, event: Event, data: events.EventData | None) -> bool:
@@ -113,21 +125,32 @@ class _RecoveryFollower:
         return is_of_error or not self._trace_ids.isdisjoint(closed.handled)
 
     def _follow_result(self, event: Event, closed: events.RecoveryClosed) -> Outcome | None:
+        self._leases.discard(event.lease or "")
+        self._why_no_recovery = None
+        outcome = Outcome(event.lease or "", str(event.port), closed.verdicts, closed.degraded, why=closed.why)
         if closed.preempted_by is not None:
             self._leases.add(closed.preempted_by)
             return None
         if closed.next_fault is not None:
             self._trace_ids.add(closed.next_fault)
+            self._interrupted = outcome
             return None
         if closed.verdicts:
-            return Outcome(event.lease or "", str(event.port), closed.verdicts, closed.degraded, why=closed.why)
+            return outcome
         if event.service == _KERNEL_SERVICE and closed.why:
             raise Failure(
                 ExitCode.FAILED,
                 f"the result of the recovery after {self._injected.what} at {self._injected.target} is not known: "
                 f"{closed.why}; check `holdfast status`",
             )
-        return _make_no_recovery(self._injected, closed.why or "")
+        self._why_no_recovery = closed.why or ""
+        return None
+
+    def _end_without_recovery(self, reason: str) -> Outcome:
+        """Return the result if the last error gets no recovery. The failure of an interrupted one then stands."""
+        if self._interrupted is None:
+            return _make_no_recovery(self._injected, reason)
+        return replace(self._interrupted, why=f"a new error has interrupted it, and has had no recovery: {reason}")
 
 
 def _make_no_recovery(injected: Injected, reason: str) -> Outcome:

@@ -248,6 +248,64 @@ async def test_a_new_error_takes_the_result_over(tmp_path):
         check_failures(bench.events())
 
 
+@pytest.mark.parametrize(
+    ("prefix", "device", "second"),
+    [("", CARD, "link_down"), ("firmware_first = true\n", DRIVE, "dpc")],
+    ids=["link is cut", "firmware first"],
+)
+async def test_a_failure_stands_if_no_recovery_follows(tmp_path, prefix, device, second):
+    async with make_bench(prefix + TOPOLOGY, tmp_path) as bench:
+        host = HostClient(bench.bus, BusTarget("memory", "lab", 200.0))
+        await host.inject("driver", device, driver={"delay_s": {"slot_reset": 1}})
+        waiting = asyncio.create_task(host.inject("error", device, names=["MalfTLP"], wait=True))
+        await asyncio.sleep(0.6)
+        await host.inject(second, PATHS[device][0])
+        assert (await waiting).verdicts[device] == "failed"
+        await asyncio.sleep(60)
+        (closed,) = bench.events("recovery.closed")
+        assert not closed.data.get("next_fault")
+        check_failures(bench.events())
+
+
+async def test_an_interrupted_recovery_has_failed_if_the_new_error_gets_none(tmp_path):
+    async with make_bench(TOPOLOGY, tmp_path) as bench:
+        host = HostClient(bench.bus, BusTarget("memory", "lab", 200.0))
+        await host.inject("driver", DRIVE, driver={"delay_s": {"slot_reset": 1}})
+        waiting = asyncio.create_task(host.inject("dpc", BAY, wait=True))
+        await asyncio.sleep(0.6)
+        bench.kill("dpc", signal.SIGSTOP)
+        await host.inject("dpc", BAY)
+        await bench.wait_event("recovery.closed")
+        bench.kill("coordinator", signal.SIGSTOP)
+        bench.kill("dpc", signal.SIGCONT)
+        await asyncio.sleep(0.2)
+        bay = bench.stack.simulated_host.machine.board.find_function(Address.parse(BAY))
+        bay.clear_bits(DPC_STATUS, DpcStatus.TRIGGER)
+        bench.kill("coordinator", signal.SIGCONT)
+        outcome = await waiting
+        assert outcome.verdicts[DRIVE] == "failed"
+        assert "has had no recovery" in outcome.why
+
+
+async def test_a_hold_that_clears_an_error_has_its_result(tmp_path):
+    async with make_bench(TOPOLOGY, tmp_path) as bench:
+        host = HostClient(bench.bus, BusTarget("memory", "lab", 200.0))
+        await host.inject("driver", DRIVE, driver={"delay_s": {"slot_reset": 1}, "slot_reset": "disconnect"})
+        async with host.hold(SWITCH):
+            waiting = asyncio.create_task(host.inject("dpc", BAY, wait=True))
+            await asyncio.sleep(4)
+        assert (await waiting).verdicts[DRIVE] == "failed"
+        queued, hold = bench.events("recovery.closed")
+        assert (queued.data["verdicts"], hold.cause) == ({}, "hold")
+
+
+async def test_no_recovery_is_awaited_for_an_error_that_the_firmware_keeps(tmp_path):
+    async with make_bench("firmware_first = true\n" + TOPOLOGY, tmp_path) as bench:
+        host = HostClient(bench.bus, BusTarget("memory", "lab", 200.0))
+        outcome = await host.inject("error", CARD, names=["MalfTLP"], wait=True)
+        assert "the firmware owns AER" in outcome.why
+
+
 @pytest.mark.parametrize("what", ["dpc", "link_down", "button"])
 async def test_two_faults_without_an_injected_id_get_two_ids(tmp_path, what):
     """As on real hardware, whose faults bring none along."""

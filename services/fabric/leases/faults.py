@@ -32,13 +32,15 @@ async def end_faults_of_lease(
     held_down = {function.address for port in quarantined for function in topology.subtree(port)}
     faults = await ListInjectedFaults(lease.port)
     latched = [fault for fault in faults if fault.function not in held_down and await _is_latched(state, fault, lease)]
-    # A card that a new error has disturbed after its recovery gets another (test_a_new_error_takes_the_result_over).
+    # A new containment is certain to get another recovery (test_a_new_error_takes_the_result_over). Other error status
+    # is not, nor is a containment that the firmware has to hand over (test_a_failure_stands_if_no_recovery_follows).
     is_disturbed = (
         lease.is_recovery
         and topology.control(lease.port).errors is not Owner.KERNEL
+        and not topology.firmware_first
         and any(outcome.result is FunctionResult.FAILED for outcome in outcomes)
         and not held_down
-        and await _has_error(state, lease.port)
+        and await _is_contained(state, lease.port)
     )
     ended = tuple(fault for fault in faults if fault not in latched)
     of_next_fault = await EndFaults(lease.port, ended, lease)
@@ -71,6 +73,13 @@ async def _is_latched(state: FabricState, fault: FaultInjected, ending: Lease | 
         return await _has_error(state, port.address)
     view = await read_port_view(port)
     return view is None or bool(view.register_value(SLOT_STATUS) & _SLOT_STATUS_BY_KIND[fault.kind])
+
+
+async def _is_contained(state: FabricState, address: Address) -> bool:
+    port = state.topology.find(address)
+    if port is None or not port.capabilities.dpc:
+        return False
+    return (view := await read_port_view(port)) is not None and view.contained
 
 
 async def _has_error(state: FabricState, address: Address) -> bool:

@@ -128,8 +128,8 @@ class RecoveryClosed(EventData, frozen=True):
     `why`: the reason that it did not start, or that a function has failed. `degraded`: the functions that recovered
     with a slower or narrower link. Each operation has exactly one such event.
 
-    `handled`: the trace ids of the other faults that it has cleared. `next_fault`: that of an error which has disturbed
-    the card again, so that the recovery from that one has the final result.
+    `handled`: the trace ids of the other faults that it has cleared. `next_fault`: that of an error which has contained
+    the port again, so that the recovery from that one has the final result.
     """
 
     verdicts: dict[str, Verdict]

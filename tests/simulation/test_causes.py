@@ -349,3 +349,14 @@ async def test_a_recovery_covers_an_error_below_it_without_an_injected_id(tmp_pa
         await asyncio.sleep(30)
         assert bench.events("error.nonfatal")
         check_failures(bench.events())
+
+
+async def test_a_new_error_below_is_the_reason_for_a_failure(tmp_path):
+    async with make_bench(TOPOLOGY, tmp_path) as bench:
+        host = HostClient(bench.bus, BusTarget("memory", "lab", 200.0))
+        await host.inject("driver", DRIVE, driver={"delay_s": {"slot_reset": 1}})
+        waiting = asyncio.create_task(host.inject("dpc", ROOT, wait=True))
+        await asyncio.sleep(0.8)
+        second = await host.inject("dpc", BAY, wait=True)
+        assert f"a new error has contained {BAY}" in (await waiting).why
+        assert second.verdicts[DRIVE] == "kept"

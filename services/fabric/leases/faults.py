@@ -22,6 +22,7 @@ class EndedFaults(NamedTuple):
 
     handled: tuple[str, ...] = ()
     next_fault: str | None = None
+    why: str | None = None  # a function has failed, if a new error explains that
 
 
 async def end_faults_of_lease(
@@ -34,19 +35,18 @@ async def end_faults_of_lease(
     latched = [fault for fault in faults if fault.function not in held_down and await _is_latched(state, fault, lease)]
     # A new containment is certain to get another recovery (test_a_new_error_takes_the_result_over). Other error status
     # is not, nor is a containment that the firmware has to hand over (test_a_failure_stands_if_no_recovery_follows).
-    is_disturbed = (
-        lease.is_recovery
-        and topology.control(lease.port).errors is not Owner.KERNEL
-        and not topology.firmware_first
-        and any(outcome.result is FunctionResult.FAILED for outcome in outcomes)
-        and not held_down
-        and await _is_contained(state, lease.port)
-    )
+    is_recovered_again = not (topology.firmware_first or topology.control(lease.port).errors is Owner.KERNEL)
+    may_be_disturbed = lease.is_recovery and is_recovered_again and not held_down
+    contained = await _find_containment(state, lease.port, outcomes) if may_be_disturbed else None
     ended = tuple(fault for fault in faults if fault not in latched)
     of_next_fault = await EndFaults(lease.port, ended, lease)
     errors = (fault.trace_id for fault in reversed(latched) if fault.kind is FaultKind.ERROR)
     handled = dict.fromkeys(fault.trace_id for fault in ended if fault.trace_id != lease.trace_id)
-    return EndedFaults(tuple(handled), next(errors, of_next_fault) if is_disturbed else None)
+    if contained is None:
+        return EndedFaults(tuple(handled))
+    why = f"a new error has contained {contained} before the recovery ended; the next recovery has the result"
+    # The recovery of a port below judges only some of the functions, so it cannot take this result over.
+    return EndedFaults(tuple(handled), next(errors, of_next_fault) if contained == lease.port else None, why)
 
 
 async def end_ignored_errors(state: FabricState, port: Address, trace_id: str | None) -> tuple[str, ...]:
@@ -75,11 +75,15 @@ async def _is_latched(state: FabricState, fault: FaultInjected, ending: Lease | 
     return view is None or bool(view.register_value(SLOT_STATUS) & _SLOT_STATUS_BY_KIND[fault.kind])
 
 
-async def _is_contained(state: FabricState, address: Address) -> bool:
-    port = state.topology.find(address)
-    if port is None or not port.capabilities.dpc:
-        return False
-    return (view := await read_port_view(port)) is not None and view.contained
+async def _find_containment(state: FabricState, top: Address, outcomes: Collection[FunctionOutcome]) -> Address | None:
+    """Return the topmost contained port between a lease's port and a function that has failed."""
+    topology = state.topology
+    failed = (outcome.function for outcome in outcomes if outcome.result is FunctionResult.FAILED)
+    above = {port for function in failed for port in topology.path_to_root(function)}
+    for port in (item for item in topology.subtree(top) if item.address in above and item.capabilities.dpc):
+        if (view := await read_port_view(port)) is not None and view.contained:
+            return port.address
+    return None
 
 
 async def _has_error(state: FabricState, address: Address) -> bool:

@@ -20,7 +20,7 @@ mount -t proc none /proc; mount -t sysfs none /sys; mount -t devtmpfs none /dev;
 for directory in /run /tmp /var/lib /root; do mount -t tmpfs -o size=8G none \$directory; done
 echo root:x:0:0::/root:/bin/sh > /etc/passwd; hostname arm; ifconfig lo 127.0.0.1 up
 for module in $modules; do insmod /\$module.ko; done
-holdfast up --real --mode protect > /tmp/up.log 2>&1 &
+HOLDFAST_OVERRIDE=all=drive holdfast up --real --mode protect > /tmp/up.log 2>&1 &
 while [ -e /sys/bus/pci_express/drivers/pciehp/*:pcie004 ] && kill -0 \$!; do sleep 1; done
 uname -mr; cat /sys/kernel/tracing/kprobe_events; grep -v "will retry" /tmp/up.log | tail -n 60
 grep VmLck /proc/\$(cut -d ' ' -f 1 /run/holdfast/watchdog.status)/status

@@ -38,9 +38,10 @@ _SLOT_INJECTIONS: Final = frozenset({Injection.BUTTON, Injection.POWER_FAULT, In
 _DPC_INJECTIONS: Final = frozenset({Injection.DPC, Injection.EDR})
 _LINK_INJECTIONS: Final = frozenset({Injection.LINK_FLAP, Injection.LINK_DOWN, Injection.LINK_UP})
 _HOTPLUG_INJECTIONS: Final = _SLOT_INJECTIONS | _LINK_INJECTIONS | {Injection.REMOVE, Injection.INSERT, Injection.SWAP}
-_NO_LINK_NOTE: Final = (
-    "{} has no link, so it logs the error but sends nothing; to have the report arrive after the link-down, inject "
-    "interrupt_delay for aer, then the error, then link_down: `holdfast inject --file link-down-before-aer.toml`"
+_NO_LINK_NOTE: Final = "{} has no link, so it logs the error but sends nothing"
+_ERROR_FIRST_ADVICE: Final = (
+    "to have the report arrive after the link-down, inject interrupt_delay for aer, then the error, then link_down: "
+    "`holdfast inject --file link-down-before-aer.toml`"
 )
 _MAX_FUNCTION_NUMBER: Final = 0xFF  # §6.13: with ARI; without it only 0 to 7 are reachable
 _INJECTIONS_UNLIMITED_AT_COUNT_ZERO: Final = frozenset({Injection.UNSTABLE_LINK})
@@ -275,8 +276,8 @@ class FaultInjector:
             return max(detect_and_report_error(target, error) for _ in range(min(share, _MAX_ERRORS_PER_BURST)))
 
         obstacle = run_burst(0)
-        if obstacle and _has_lost_link(target):
-            return _NO_LINK_NOTE.format(target.address)
+        if obstacle and (note := _explain_lost_link(target)):
+            return note
         if obstacle:
             return f"the error is not reported, because {obstacle}"
         if self._board.firmware is not None and not _is_contained(target):
@@ -435,9 +436,13 @@ def _is_cut_off(function: SimulatedFunction) -> bool:
     )
 
 
-def _has_lost_link(function: SimulatedFunction) -> bool:
+def _explain_lost_link(function: SimulatedFunction) -> str:
+    """Return the note for an error of a function without a link; empty if it has one."""
     above = function.port_above()
-    return above is not None and above.link.state is not LinkState.ACTIVE
+    if above is None or above.link.state is LinkState.ACTIVE:
+        return ""
+    note = _NO_LINK_NOTE.format(function.address)
+    return f"{note}; {_ERROR_FIRST_ADVICE}" if above.is_link_cut else note
 
 
 def _choose_sender(port: SimulatedFunction, request: Inject) -> Address:

@@ -167,7 +167,8 @@ async def _print_results(session: HostClient, replies: Sequence[Injected], *, as
         if outcome.verdicts or as_json:
             await print_outcome(session, outcome, as_json=as_json)
         else:
-            print_status(outcome.why or "")
+            # The reply's line has already shown its note.
+            print_status((outcome.why or "").removesuffix(f": {causes[-1].note}"))
     return max(outcome.exit_code for outcome in outcomes)
 
 

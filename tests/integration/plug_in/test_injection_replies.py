@@ -44,7 +44,9 @@ async def test_an_error_without_a_link_is_blamed_on_the_link(tmp_path, name, wha
     async with make_bench(LAB, tmp_path) as bench:
         bench.kill("coordinator")
         await connect(bench).inject(what, port)
-        assert "has no link" in (await connect(bench).inject("error", card, name=name)).note
+        note = (await connect(bench).inject("error", card, name=name)).note
+        assert "has no link" in note
+        assert ("interrupt_delay" in note) is (what == "link_down"), "another order helps only after a link_down"
 
 
 @pytest.mark.parametrize(("target", "sender"), [("slot:3", "0000:05:00.0"), ("3b:00.1", "0000:3b:00.1")])

@@ -62,6 +62,13 @@ async def test_the_command_exits_as_reset_does(bench, arguments, code, text):
 
 
 @simulated
+async def test_the_reason_for_no_recovery_is_printed_once(bench):
+    exit_code, _, err = await Cli(bench).run("inject", "slow_ready", CARD, "--for", "1", "--wait")
+    assert (exit_code, err.count("when its link next trains")) == (0, 1)
+    assert err.endswith("has caused no recovery\n")
+
+
+@simulated
 async def test_events_start_at_the_present_or_at_an_injection(bench):
     host = connect(bench)
     earlier = await host.inject("dpc", PORT, wait=True)

@@ -40,6 +40,12 @@ _MAX_BATCH_EVENTS: Final = 5000  # the audit log may be too large for memory
 _CONTEXT_EVENTS: Final = 200
 _REQUESTED_CAUSES: Final = frozenset({Cause.USER_RESET, Cause.HOLD, Cause.ORPHAN_REPAIR, Cause.QUARANTINE_RELEASE})
 _VERDICTS_WITH_REMOVAL: Final = frozenset({Verdict.REMOVED, Verdict.REPLACED})
+_BUTTON_OUTCOMES: Final = {  # by the slot's state after the press
+    SlotState.BLINKING_OFF: "Power-off requested",
+    SlotState.BLINKING_ON: "Power-on requested",
+    SlotState.ON: "Power-off cancelled",
+    SlotState.OFF: "Power-on cancelled",
+}
 UNKNOWN_REQUESTER: Final = "a client without a key"
 _PROCESS_SUFFIX: Final = re.compile(r"-\d+$")  # of a service's instance name
 _ADVICE: Final = re.compile(r"; [^;]*holdfast .*")  # it was meant for that moment
@@ -364,6 +370,9 @@ def _describe_end_without_verdict(summary: LeaseSummary, own: Sequence[Event]) -
         return failure
     if not summary.is_closed:
         return _without_address(own[-1])
+    presses = filter(None, (event.read(events.SlotButton) for event in own))
+    if (press := next(presses, None)) is not None:
+        return _BUTTON_OUTCOMES.get(press.state, "Closed")
     changes = ((data.before, data.to) for event in own if (data := event.read(events.SlotChanged)))
     is_off = (SlotState.OFF, SlotState.POWER_OFF) in changes  # it had no device to remove
     return "Slot off" if is_off else "Closed"

@@ -7,7 +7,7 @@ from holdfast.shared.history.failures import is_failure
 from holdfast.shared.history.operations import RowBuilder
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
-from holdfast.shared.protocol.requests import SlotState
+from holdfast.shared.protocol.requests import Cause, SlotState
 from tests.unit.console.event_factory import build_event
 from tests.unit.history.lease_events import CARD, END_EVENTS, START_EVENTS
 
@@ -63,6 +63,25 @@ def test_hold_shows_its_command_and_how_that_ended(codes, outcome):
         build_event(events.RecoveryClosed, 2.0, cause="hold", verdicts={CARD: "kept"}),
     )
     assert (row.what, row.outcome) == ("hold for flash fw.bin", outcome)
+
+
+@pytest.mark.parametrize(
+    ("before", "to", "outcome"),
+    [
+        (SlotState.ON, SlotState.BLINKING_OFF, "power-off requested"),
+        (SlotState.BLINKING_OFF, SlotState.ON, "power-off cancelled"),
+        (SlotState.OFF, SlotState.BLINKING_ON, "power-on requested"),
+        (SlotState.BLINKING_ON, SlotState.OFF, "power-on cancelled"),
+    ],
+)
+def test_a_press_of_the_button_shows_its_effect(before, to, outcome):
+    (row,) = build_rows(
+        build_event(events.LeaseOpened, 0.0, cause=Cause.SLOT_OPERATION),
+        build_event(events.SlotChanged, 0.1, before=before, to=to, why="attention button"),
+        build_event(events.SlotButton, 0.1, state=to),
+        build_event(events.LeaseClosed, 0.2, cause=Cause.SLOT_OPERATION),
+    )
+    assert (row.what, row.outcome, row.has_failed) == ("attention button", outcome, False)
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,8 @@ def test_p10_event_with_unexpected_data_still_has_a_text() -> None:
         (build_event(events.LeaseRefused, command="open", role=Role.HOTPLUG, reason="held",
                      why="recovery r-1 comes first"),
          f"{PORT}: open request from hotplug refused: recovery r-1 comes first"),
+        (build_event(events.LeaseRefused, command="clientbeat", role=Role.OPERATOR, why="the lease was preempted"),
+         f"{PORT}: heartbeat from operator refused: the lease was preempted"),
         (build_event(events.LeasePreempted, lease="slot-1", successor="r-1"), f"{PORT}: lease slot-1 preempted by r-1"),
         (build_event(events.LeaseOpened, cause="aer_fatal"), f"{PORT}: lease granted for fatal AER recovery"),
         (build_event(events.DeviceChannel, function=CARD, before=ChannelState.NORMAL, to=ChannelState.FROZEN,

@@ -76,7 +76,7 @@ def _make_errors_event(saved: SavedFunction, errors: ErrorRegisters, cleared: Cl
         ),
         reports=errors.uncorrectable_reports,
         cleared=cleared,
-        was_unreadable=saved.uncorrectable_status is None,
+        was_unreadable=saved.uncorrectable_status is None or bool(saved.was_reserved),
     )
 
 

@@ -41,6 +41,7 @@ from holdfast.shared.protocol.fabric import (
     SavedLink,
     SavedReporting,
     SavedSlot,
+    list_reserved_functions,
 )
 from holdfast.shared.recovery import error_reporting_registers, make_saved_reporting
 
@@ -101,6 +102,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         _add_incarnations(state, candidate, functions, active), topology, request.cause, active
     )
     functions = tuple([await _drop_unusable_registers(state, saved, rules) for saved in functions])
+    functions = _mark_reserved(functions, candidate)
     inherited_targets = (target for lease in predecessors for target in lease.reset_targets)
     lease = Lease(
         id=request.id,
@@ -148,6 +150,16 @@ async def _drop_unusable_registers(state: FabricState, saved: SavedFunction, rul
     if rules.saves_registers and not await has_outdated_bars(state, saved):
         return saved
     return msgspec.structs.replace(saved, registers=())
+
+
+def _mark_reserved(functions: Iterable[SavedFunction], candidate: Candidate) -> tuple[SavedFunction, ...]:
+    """Mark the functions whose errors only this lease can read (test_an_error_under_a_hold_is_counted_once)."""
+    reserved = list_reserved_functions(candidate.overlap.preempted, candidate.state.topology)
+    earlier = () if candidate.existing is None else candidate.existing.functions
+    reserved |= {saved.address for saved in earlier if saved.was_reserved}
+    return tuple(
+        msgspec.structs.replace(saved, was_reserved=True) if saved.address in reserved else saved for saved in functions
+    )
 
 
 def _add_incarnations(

@@ -104,7 +104,7 @@ class ClearedErrors(msgspec.Struct, frozen=True, kw_only=True):
 class RecoveryErrors(EventData, frozen=True):
     """Error status of a function after its link returned, and which bits are cleared.
 
-    `was_unreadable`: it did not respond when the lease opened, as behind DPC, so no other event has these errors.
+    `was_unreadable`: it could not be read before this lease, as behind DPC or in a hold, so no other event has them.
     """
 
     uncorrectable: int

@@ -1,12 +1,14 @@
 """An injection does what the manual says, and its reply gives the true reason if it does nothing."""
 
 import asyncio
+import contextlib
 import json
 import re
 from pathlib import Path
 
 import pytest
 
+from holdfast.shared.base.errors import Failure
 from holdfast.shared.client import HostClient
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.runtime.metrics._counters import ErrorCountTracker
@@ -66,3 +68,14 @@ async def test_each_error_is_counted_once_with_or_without_dpc(tmp_path, name, de
         tracker = ErrorCountTracker()
         counts = (item for event in bench.events() for item in tracker.counter_increments(event))
         assert [(labels[0], labels[2], count) for labels, count in counts] == [(device, name, 1)] * 2
+
+
+@pytest.mark.parametrize("name", ["MalfTLP", "TLP"])
+async def test_an_error_under_a_hold_is_counted_once(tmp_path, name):
+    async with make_bench(LAB, tmp_path) as bench:
+        with contextlib.suppress(Failure):
+            async with connect(bench).hold("5e:00.0"):
+                await connect(bench).inject("error", "5e:00.0", name=name, wait=True)
+        await asyncio.sleep(5)
+        tracker = ErrorCountTracker()
+        assert [count for event in bench.events() for _, count in tracker.counter_increments(event)] == [1]

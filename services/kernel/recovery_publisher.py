@@ -210,10 +210,17 @@ class RecoveryPublisher:
                 state = BLOCKED_STATE if facts is None else _judge_after_recovery(facts)
                 if state.condition is not Condition.STARTING or loop.time() >= deadline:
                     had_driver = function in may_unbind and function not in self._kernel.drivers.unbound_functions
-                    failures[function] = _explain_false_success(state, had_driver=had_driver)
+                    why = _explain_false_success(state, had_driver=had_driver)
+                    failures[function] = "" if why and self._was_enumerated_since(recovery, function) else why
                     break
                 await asyncio.sleep(_POLL_S)
         return {function: why for function, why in failures.items() if why}
+
+    def _was_enumerated_since(self, recovery: KernelRecovery, function: Address) -> bool:
+        """Return whether the device is a newer one (saved run `switch-is-removed-while-a-success-is-checked`)."""
+        self._catch_up()
+        found_at = self._recoveries.found_at.get(function)
+        return found_at is not None and recovery.ended_at is not None and found_at > recovery.ended_at
 
     async def _find_unverified(self, recovery: KernelRecovery, failed: Collection[Address]) -> frozenset[Address]:
         """Return the functions whose present state does not show that their driver has survived a logged success.

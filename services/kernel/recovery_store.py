@@ -59,6 +59,7 @@ class RecoveryStore:
         self.on_change: Callable[[KernelRecovery], object] = lambda _: None
         self.channel_changes: deque[KernelRecovery] = deque()  # each start and end, until the actor has recorded it
         self._kernel = kernel
+        self.found_at: dict[Address, datetime | None] = {}  # when the kernel has last enumerated each function
         self._changed: dict[int, KernelRecovery] = {}  # by sequence number, since the checkpoint was stored
         self._is_dirty = False
         self._store_timer: asyncio.TimerHandle | None = None
@@ -104,8 +105,10 @@ class RecoveryStore:
         """Fold one event."""
         address = event.address
         kernel = self._kernel
-        if address and event.kind is KernelEventType.FUNCTION_FOUND and not self._is_superseded(event.at):
-            self.failures.on_function_found(address)
+        if address and event.kind is KernelEventType.FUNCTION_FOUND:
+            self.found_at[address] = event.at
+            if not self._is_superseded(event.at):
+                self.failures.on_function_found(address)
         port = kernel.find_recovery_port(address) if address and event.kind in parser.ERROR_EVENT_TYPES else address
         endpoints = kernel.list_endpoints(port) if port and event.kind in parser.SUBTREE_EVENT_TYPES else ()
         if event.removes_card:  # pciehp may have removed functions before this line was read

@@ -6,6 +6,7 @@ from .guest import Guest
 
 _ENABLES: Final = 0x1028  # Slot Control: link change, hotplug interrupt and presence change enables
 _EVENT_ENABLES: Final = 0x1008
+_PRESENCE_ENABLE: Final = 0x0008
 # Arguments: port, directory. It samples the port for two minutes and until the test is done, then resets the card.
 _TOOL: Final = """
 sample() {
@@ -50,5 +51,5 @@ class HeldTool:
         enables = int(guest.run(f"setpci -s {self._port} CAP_EXP+18.w"), 16) & _ENABLES
         bar = guest.run(f"setpci -s {self._card} BASE_ADDRESS_0")
         hotplug = guest.service_driver(f"{self._port}:pcie004")
-        # Without pciehp, only the events matter. Releases differ in the interrupt's own enable bit.
-        return enables if hotplug else enables & _EVENT_ENABLES, hotplug, guest.inode(self._card), bar
+        # Without pciehp, the fabric sets the other two enables itself, and releases differ in which.
+        return enables if hotplug else enables & _PRESENCE_ENABLE, hotplug, guest.inode(self._card), bar

@@ -28,7 +28,8 @@ def test_a_missing_program_is_named(tmp_path, missing):
     for program in set(PROGRAMS) - {missing}:
         (tmp_path / program).symlink_to(shutil.which(program))
     command = (sys.executable, "-m", "deploy.packages.build", "--architecture=amd64", f"--output={tmp_path}/dist")
-    result = subprocess.run(command, cwd=ROOT, env={"PATH": tmp_path}, capture_output=True, text=True, check=False)
+    environment = {"PATH": str(tmp_path)}
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     (line,) = result.stderr.splitlines()
     assert (result.returncode, line.startswith(f"The build needs {missing}. ")) == (1, True)
 

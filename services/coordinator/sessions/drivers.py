@@ -13,8 +13,8 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, Reason, Refused
 from holdfast.shared.protocol.events import RecoveryVote
 from holdfast.shared.protocol.requests import DriverCall, DriverResult, Vote
-from holdfast.shared.runtime import BusError, NoResponders, cancel_and_wait, report_crash
-from holdfast.shared.runtime.ports import FencedError, RefusedError, call_driver
+from holdfast.shared.runtime import BusError, cancel_and_wait, report_crash
+from holdfast.shared.runtime.ports import FencedError, NoDriverService, RefusedError, call_driver
 from holdfast.shared.runtime.service import ServiceContext
 
 PROGRESS_INTERVAL_S: Final = 1.0  # between progress reports while a step waits for drivers
@@ -127,7 +127,7 @@ class DriverCaller:
             reply = await call_driver(
                 self._context, call, awaits_service=absent_vote is None, before_resend=self._confirm_lease
             )
-        except NoResponders:
+        except NoDriverService:
             return DriverResult(vote=absent_vote or Vote.NONE)
         except ProtocolError as error:
             self._context.log.warning("invalid reply from driver", port=str(call.function), error=str(error))

@@ -24,6 +24,14 @@ from ._send import send_request
 _NONCE_BYTES: Final = 8
 
 
+class NoDriverService(NoResponders):
+    """No service answers for the drivers.
+
+    A plain NoResponders is that of `before_resend`, and says nothing about a driver. See the saved run
+    `fabric-is-down-while-a-driver-call-waits`.
+    """
+
+
 async def call_driver(
     context: ServiceContext,
     call: DriverCall,
@@ -34,7 +42,7 @@ async def call_driver(
     """Call a driver and return its reply.
 
     Raises TimeoutError if there is none within `settings.driver_s`, and ProtocolError for a malformed
-    reply. Raises NoResponders if no service answers for the drivers, unless `awaits_service`.
+    reply. Raises NoDriverService if no service answers for the drivers, unless `awaits_service`.
     `before_resend` may raise to end the call.
     """
     subject = subjects.driver(context.host, call.function)
@@ -47,10 +55,10 @@ async def call_driver(
         while True:
             try:
                 reply = await send_request(context.bus, subject, call, timeout_s=timeouts.DRIVER_CALL_RESEND_S)
-            except NoResponders:
+            except NoResponders as error:
                 absent_since = loop.time() if absent_since is None else absent_since
                 if not awaits_service and loop.time() - absent_since > timeouts.DRIVER_ABSENT_AFTER_S:
-                    raise
+                    raise NoDriverService(*error.args) from None
                 await asyncio.sleep(backoff.next_delay_s())
             except BusUnreachable:
                 absent_since = None

@@ -1,4 +1,4 @@
-"""What the steps of the build have in common."""
+"""The error and component types that the build steps share."""
 
 from dataclasses import dataclass
 from pathlib import Path

@@ -36,5 +36,5 @@ def knows_cause(lease_events: Sequence[Event]) -> bool:
 
 
 def has_recorded_cause(event: Event) -> bool:
-    """Return whether an event has the id of its cause from whoever has acted on that cause."""
+    """Return whether an event has a recorded cause. The kernel service only infers its trace ids."""
     return event.trace_id is not None and event.service != User.KERNEL

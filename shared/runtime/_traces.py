@@ -1,7 +1,7 @@
 """Give each event and log line the trace id of its cause: one id for one fault or operation (docs/reference/logs.md).
 
-Whoever acts on a cause carries its id on, with `use_trace` or in a lease. Several services notice a fault on their own,
-before it has a lease. So the fabric returns the ids of whatever is latched at a port with every read of that port.
+A service that handles a fault or request propagates its trace id, with `use_trace` or in a lease. Several services
+detect a fault independently, before it has a lease. So every read of a port returns the ids of its latched events.
 """
 
 from collections.abc import Callable, Iterator

@@ -63,7 +63,7 @@ CASES = range(FIRST_CASE, FIRST_CASE + int(os.environ.get("CAUSES", "48")))
 
 @dataclass
 class Action:
-    """What the test has done, and what the simulator has shown of it."""
+    """One injected fault or request, and its effect in the simulator."""
 
     kind: str
     at: datetime
@@ -152,7 +152,7 @@ def check_ids(events, actions):
 
 
 def check_separate_faults(events, actions):
-    """What follows a fault on a host at rest has nothing to do with the earlier ones."""
+    """Check that the events of a fault on an idle host are not attributed to an earlier fault."""
     for index, action in enumerate(actions[1:], 1):
         earlier = actions[:index]
         last_at = max(item.at for item in (*events, *earlier) if item.at < action.at)
